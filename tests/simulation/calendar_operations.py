@@ -10,9 +10,11 @@ from importlib.resources import files
 from io import BytesIO
 from zoneinfo import ZoneInfo
 
+import pytest
+
 import onceflow
 from onceflow.engine.runtime.runtime import get_runtime
-from onceflow.errors import OnceflowError
+from onceflow.errors import DataAtRisk, OnceflowError
 from onceflow.kafka.partitioner import partition_for
 from onceflow.operate.upgrade.cutover import CutoverOptions, cut_over
 from onceflow.simulation.runner import temporary_run_directory
@@ -145,18 +147,38 @@ def rescaled_with_other_rules(simulation):
     return _finish(run)
 
 
-def rescaled_while_partitions_disagree(simulation):
-    """Return whether no record is lost, and whether the second results are reported."""
+def _let_partitions_disagree(simulation):
     run = Run(simulation, rescales=True)
     for number, zone in enumerate((EAST, WEST)):
         _start(run, zone)
         _send(run, [each for each in _KEYS if partition_for(each.encode(), 2) == number], 2)
         run.stop()
-    run.rescale(3)
+    return run
+
+
+def mixed_bounds_are_accepted(simulation):
+    """Return whether no record is lost, and whether the second results are reported."""
+    run = _let_partitions_disagree(simulation)
+    run.rescale(3, accept=frozenset({"unmatched_windows"}))
     _start(run, WEST)
     _send(run, _KEYS, 3)
     totals = {sum(count for _, count in each) for each in _finish(run)}
     return totals == {4}, simulation.scheduler.paths["log.window_bounds_conflict"] > 0
+
+
+def rescaled_while_partitions_disagree(simulation):
+    """Return the keys' counts and the conflicts, if the rescale waits as its refusal advises."""
+    run = _let_partitions_disagree(simulation)
+    with pytest.raises(DataAtRisk, match=r"(?s)of counts have different bounds.*of totals have"):
+        run.rescale(3)
+    _start(run, WEST)
+    _send(run, _KEYS, 3, 50)
+    run.stop()
+    run.rescale(3)
+    _start(run, WEST)
+    _send(run, _KEYS, 51, 99)
+    counts = {tuple(count for _, count in each) for each in _read_results(simulation).values()}
+    return counts, simulation.scheduler.paths["log.window_bounds_conflict"]
 
 
 def restored_with_other_rules(simulation):

@@ -73,7 +73,9 @@ class Run:
                 self.kafka.append("in", key.encode(), value, timestamp_ms=at_ms)
             self.simulation.sleep(wait_s)
 
-    def rescale(self, count, producers=planning.InputProducerRunState.STOPPED, interrupt_at="\0"):
+    def rescale(
+        self, count, producers=planning.InputProducerRunState.STOPPED, interrupt_at="\0", **options
+    ):
         def report(line):
             if interrupt_at in line:
                 raise InterruptedError
@@ -81,7 +83,7 @@ class Run:
         async def command():
             app = self.load_app()
             keys = {e.name: "same" for e in get_runtime(app).state_registry.list_state_sources()}
-            request = planning.RescaleRequest("in", count, 0, producers, keys)
+            request = planning.RescaleRequest("in", count, 0, producers, keys, **options)
             facts = await collect_rescale_facts(app, request, [], str, str)
             planning.check_rescale_allowed(plan := planning.plan_rescale("shop", request, facts))
             with suppress(InterruptedError):

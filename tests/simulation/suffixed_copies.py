@@ -308,7 +308,8 @@ def a_copy_may_replace_its_original(shop, setting):
         shop.pay()
         assert not shop.worker.exits
         assert not shop.read("totals_b")
-        assert shop.run(CUTOVER).count("a cutover ends the output of shop.") == 1
+        assert "a cutover ends the output of shop." in shop.run(CUTOVER, 4)
+        shop.run(f"{CUTOVER} --accept moved_output")
         before = shop.read("totals")
         shop.stop()
         _expect_totals_of_copy(shop, 2)

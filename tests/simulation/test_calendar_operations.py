@@ -16,7 +16,8 @@ EXPECTED = {
     "hours_become_days": (1, [(1.0, 1), (3.0, 1), (24.0, 2)]),
     "hours_get_an_offset": (1, [(0.0, 1), (1.0, 1), (2.0, 2)]),
     "rescaled_with_other_rules": KEPT_DAYS,
-    "rescaled_while_partitions_disagree": (True, True),
+    "rescaled_while_partitions_disagree": ({(2, 2)}, 0),
+    "mixed_bounds_are_accepted": (True, True),
     "restored_with_other_rules": KEPT_DAYS,
 }
 

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from onceflow.cli.accept_option import accept_option
 from onceflow.cli.console_output import print_message, print_result, print_table
 from onceflow.cli.reset import load_app_and_in_doubt_txns
 from onceflow.cli.shared_options import (
@@ -23,6 +24,7 @@ from onceflow.cli.shared_options import (
 )
 from onceflow.cli.target_app_options import AppPath, BrokerOption
 from onceflow.cli.transaction_log_connection import CoordinatorCliOptions, Endpoints, TimeoutOption
+from onceflow.decisions.harms import HarmName
 from onceflow.errors import ConfigError
 from onceflow.public_names import repr_error
 
@@ -68,8 +70,9 @@ class RescaleCliOptions:
         bool,
         typer.Option(
             "--shuffle",
-            description="Read no input between the two runs, even if COUNT is a multiple, so that "
-            "no record overtakes a timer or a window's callback. A shuffle cannot be undone.",
+            description="Read no input between the two runs, even if COUNT is a multiple. The "
+            "command does so by itself if records could overtake a timer or a window's callback. "
+            "A shuffle cannot be undone.",
         ),
     ] = False
     record_keys: Annotated[
@@ -91,6 +94,12 @@ class RescaleCliOptions:
             "their new partitions.",
         ),
     ] = False
+    accept: Annotated[
+        list[str] | None,
+        accept_option(
+            HarmName.REORDERED_INPUT, HarmName.UNMATCHED_WINDOWS, HarmName.INCOMPLETE_STATE
+        ),
+    ] = None
     endpoints: Endpoints = None
     timeout_s: TimeoutOption = 30.0
 
@@ -119,6 +128,7 @@ class RescaleCliOptions:
             RescaleDirection.BACK if self.undo else RescaleDirection.FORWARD,
             frozenset(self.settled or ()),
             self.shuffle,
+            frozenset(self.accept or ()),
         )
 
 
@@ -174,7 +184,6 @@ def rescale(
         is_rescale_in_progress,
         plan_rescale,
     )
-    from onceflow.operate.rescale.preconditions import warn_of_delayed_callbacks
     from onceflow.operate.stopped_app.fencing import fence_earlier_reset
     from onceflow.operate.upgrade_version_history import find_standby_copy_blockers
 
@@ -191,13 +200,13 @@ def rescale(
     if not is_rescale_in_progress(facts.state.committed):
         survey = asyncio.run(survey_changelogs(application))
         survey.require_complete(application.conf.id)
-        if survey.warning:
-            print_message(survey.warning)
+        facts = replace(facts, harms=[*facts.harms, *survey.iter_harms_of_moving(facts.topics)])
     plan = plan_rescale(application.conf.id, request, facts)
     runtime = get_runtime(application)
     standby_blockers = asyncio.run(find_standby_copy_blockers(runtime, has_same_layout=False))
     plan = replace(plan, refusals=[*plan.refusals, *standby_blockers])
-    warn_of_delayed_callbacks(runtime, plan, facts, print_message)
+    for line in plan.accepted:
+        print_message(line)
     if execute:
         check_rescale_allowed(plan)
     moved = (

@@ -13,10 +13,12 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from onceflow.cli.accept_option import accept_option
 from onceflow.cli.console_output import print_message, print_result, print_table, print_text
 from onceflow.cli.shared_options import ExecuteOption, OutputOption, with_dataclass_options
 from onceflow.cli.target_app_options import AppPath, BrokerOption, load_connected_app
 from onceflow.cli.upgrade_finish import finish
+from onceflow.decisions.upgrade.cutover_harms import CUTOVER_HARMS
 
 if TYPE_CHECKING:
     from onceflow.engine.runtime.runtime import EngineRuntime
@@ -63,18 +65,14 @@ class CutoverFlags:
             "first new windows may then overlap a period that the old version has already emitted.",
         ),
     ] = False
-    accept: Annotated[
-        bool,
-        typer.Option(
-            "--accept",
-            description="Proceed despite the blockers that 'onceflow upgrade status' lists, such "
-            "as a rebuilt table whose input was deleted. Results may then be wrong.",
-        ),
-    ] = False
+    accept: Annotated[list[str] | None, accept_option(*CUTOVER_HARMS)] = None
     wait_s: Annotated[
         float,
         typer.Option(
-            "--wait", ge=1, description="Seconds to wait for the other version to catch up."
+            "--wait",
+            ge=1,
+            description="Seconds that the command may wait in all, for the other version to start "
+            "and to catch up.",
         ),
     ] = 600.0
 
@@ -82,7 +80,7 @@ class CutoverFlags:
         """Convert these command-line flags to `CutoverOptions`."""
         from onceflow.operate.upgrade.cutover import CutoverOptions
 
-        return CutoverOptions(self.accept, self.now, self.wait_s)
+        return CutoverOptions(self.accept or (), self.now, self.wait_s)
 
 
 @app.command()
@@ -190,11 +188,8 @@ async def _execute_cutover(
     output: OutputOption,
 ) -> None:
     from onceflow.operate.upgrade.cutover import activate_version
-    from onceflow.operate.upgrade.version_state_reader import open_version_pair
 
-    with closing(await open_version_pair(runtime, options.wait_s, print_message)) as versions:
-        paused_s = await activate_version(versions, direction, options, print_message)
-    active = versions.active if paused_s is None else versions.standby
+    active, paused_s = await activate_version(runtime, direction, options, print_message)
     print_result(build_cutover_document(active, paused_s, None), output, lambda _: None)
 
 
@@ -220,7 +215,7 @@ async def _preview_cutover(
         print_result(document, output, describe_already_active(direction, active))
         return
     print_result(document, output, lambda each: print_upgrade_status(each["status"]))
-    check_no_blockers(active.name, [] if options.accept else upgrade_status.risks.blockers)
+    check_no_blockers(active.name, upgrade_status.risks.blockers, options.accept)
     print_message(f"Dry run: nothing was changed. Add --execute to make {standby.name} active.")
 
 
@@ -267,7 +262,8 @@ def build_upgrade_status_document(upgrade_status: UpgradeStatus) -> dict[str, An
             for at in progress.inputs
         ],
         **describe_unshared_topics(progress),
-        "blockers": upgrade_status.risks.blockers,
+        "blockers": [each.format_refusal() for each in upgrade_status.risks.blockers],
+        "harms": sorted({each.name for each in upgrade_status.risks.blockers}),
         "warnings": upgrade_status.risks.warnings,
         "waiting_for": upgrade_status.waiting_for,
     }
@@ -310,7 +306,7 @@ def _print_unshared_topics(document: Mapping[str, Any]) -> None:
     active, standby = (each["app"] for each in document["versions"])
     for field, reader, meaning in (
         ("deferred_topics", standby, "their records wait until it is active"),
-        ("consumed_topics", standby, "records from before the cutover produce no output"),
+        ("consumed_topics", standby, "it processes their records in shadow mode"),
         ("dropped_topics", active, f"nothing reads them while {standby} is active"),
     ):
         if names := document[field]:

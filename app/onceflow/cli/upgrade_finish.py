@@ -9,9 +9,11 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from onceflow.cli.accept_option import accept_option
 from onceflow.cli.console_output import print_message, print_result, print_text
 from onceflow.cli.shared_options import ExecuteOption, OutputOption, with_dataclass_options
 from onceflow.cli.target_app_options import AppPath, BrokerOption, load_connected_app
+from onceflow.decisions.harms import HarmName
 
 if TYPE_CHECKING:
     from onceflow.operate.upgrade.finish import UpgradeFinishPlan
@@ -39,13 +41,8 @@ class UpgradeFinishFlags:
         ),
     ] = ""
     accept: Annotated[
-        bool,
-        typer.Option(
-            "--accept",
-            description="Proceed although dead-letter records were not replayed, which deletes "
-            "them, or although a sink cannot be checked.",
-        ),
-    ] = False
+        list[str] | None, accept_option(HarmName.LOST_DEAD_LETTERS, HarmName.UNCHECKED_SINK)
+    ] = None
 
 
 @with_dataclass_options(UpgradeFinishFlags)
@@ -73,7 +70,7 @@ def finish(
     from onceflow.operate.upgrade import finish as finishing
 
     runtime = get_runtime(load_connected_app(app_path, broker))
-    options = finishing.UpgradeFinishOptions(flags.abandon, flags.accept, flags.only)
+    options = finishing.UpgradeFinishOptions(flags.abandon, flags.accept or (), flags.only)
     plan = asyncio.run(finishing.plan_upgrade_finish(runtime, options))
     if execute:
         asyncio.run(finishing.execute_upgrade_finish(runtime, plan, print_message))

@@ -23,7 +23,7 @@ class HarmName(StrEnum):
     REPEATED_ROWS = auto()
     """A sink without a key would get rows again."""
     REORDERED_INPUT = auto()
-    """Records would be processed after newer records of their key."""
+    """Records would take effect in another order, among each other or relative to callbacks."""
     REPEATED_CALLS = auto()
     """External calls would be repeated with other idempotency keys."""
     SKIPPED_CALLS = auto()
@@ -51,6 +51,29 @@ class HarmName(StrEnum):
 
     LOST_DEAD_LETTERS = auto()
     """Dead letters that were not replayed would be deleted, or could not be replayed any more."""
+
+    LOST_ENTRIES = auto()
+    """A table would continue without its entries, or without some of them."""
+    LOST_WRITER = auto()
+    """A rebuilt table would lack the updates of an agent or callback."""
+    LOST_CORRECTIONS = auto()
+    """A rebuilt table would lack the changes that an operator has made by command."""
+    CARRIED_READS = auto()
+    """A table would be computed from old records and later entries of another table."""
+    UNMATCHED_WINDOWS = auto()
+    """Records of a window or session would be in no result, or in two."""
+    UNMATCHED_TIMERS = auto()
+    """A timer or ``on_expire`` call would fire never, or twice."""
+    MOVED_KEYS = auto()
+    """Records would reach another partition than the entries of their keys."""
+    MOVED_OUTPUT = auto()
+    """The output would continue under other names."""
+    LOST_OUTPUT = auto()
+    """Records would have produced no output."""
+    PAUSED_AGENT = auto()
+    """A paused agent would run."""
+    UNCHECKED_SINK = auto()
+    """A sink that cannot be reached may still need the data that would be deleted."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -265,7 +265,12 @@ _ORDERED_WORKER_IDS = {"ONCEFLOW_WORKER_ID": WORKERS, "ONCEFLOW_ON_STOP": "leave
 The demo crashes worker 0 in the middle of a commit, during a rescale. Worker 0 needs records
 to commit, and at that time only the first partitions are being read.
 """
-_UPGRADE_OPTIONS = {"status": "--output=json", "cutover": "--execute", "finish": "--execute"}
+_UPGRADE_OPTIONS = {
+    "status": ["--output=json"],
+    # The weather never changes, but after a kill its changelog has gaps that could hide a change.
+    "cutover": ["--execute", "--accept=carried_reads"],
+    "finish": ["--execute"],
+}
 
 
 def create_worker_process(
@@ -289,6 +294,7 @@ def _create_rescale_process(
     if fault is InjectedFault.MISPLACE:
         command[-1] = f"{_PRELOAD}; {_MISPLACE}; {_MAIN}"
     command += ["rescale", _APP, f"{FLIGHTS}={count}", "--settle=0", "--execute"]
+    command.append("--accept=reordered_input")  # The global table of the weather is complete.
     command += [f"--record-key=by-weather={_APP.partition(':')[0]}:route_of"]
     for table in ("never-departed", "hourly", "aircraft", "skies"):  # short runs have few rows
         command.append(f"--record-key={table}=same")
@@ -358,8 +364,8 @@ def create_demo_processes(
         ),
         members,
         {
-            name: DemoProcess(name, 1, [*_ONCEFLOW, "upgrade", name, _APP, option], directory, new)
-            for name, option in _UPGRADE_OPTIONS.items()
+            name: DemoProcess(name, 1, [*_ONCEFLOW, "upgrade", name, _APP, *words], directory, new)
+            for name, words in _UPGRADE_OPTIONS.items()
         },
         _create_rescale_process(options.partitions, directory, new, fault),
     )

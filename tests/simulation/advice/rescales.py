@@ -424,7 +424,7 @@ def late_payments_between_the_runs(shop, option=""):
     shop.start()
     shop.stop()
     command = f"rescale MODULE:APP payments=4 --record-key unpaid=same --execute {option}"
-    assert ("pass --shuffle" in shop.run(command)) != bool(option)
+    assert "Workers read no input" in shop.run(command)
     shop.start()
     send(0)
     send(1, CARDS[:3])
@@ -438,15 +438,23 @@ def late_payments_between_the_runs(shop, option=""):
     assert sorted(card for card, _ in shop.read("totals")) == sorted(CARDS[3:]), shop.read("totals")
 
 
-@follows("event time does not advance, so the callbacks of", "start no worker until you")
+@follows()
+def split_with_timers_is_accepted(shop):
+    shop.deploy(_timeouts)
+    shop.stop(shop.start())
+    messages = shop.run(f"{RESCALE} --accept reordered_input")
+    assert "Accepted reordered_input" in messages
+    assert "Workers do not read the new partitions" in messages
+
+
+@follows("so records would overtake")
 def undo_with_timers(shop):
     shop.deploy(_timeouts)
-    shop.start()
-    shop.stop()
-    assert "Warning" not in shop.run(f"{RESCALE} --producers-stopped")
-    shop.errors.append(warning := shop.run(f"{RESCALE} --undo"))
-    assert "callbacks of unpaid wait" in warning
-    assert follow_steps(shop, f"{RESCALE} --settled payments") == 1
+    shop.stop(shop.start())
+    shop.run(f"{RESCALE} --producers-stopped")
+    assert "callbacks and updates of unpaid" in shop.run(f"{RESCALE} --undo", 4)
+    shop.run(f"{RESCALE} --undo --producers-stopped")
+    assert follow_steps(shop, f"{RESCALE} --producers-stopped") == 1
 
 
 def _expect_reset_to_be_rejected(shop, cause):
@@ -491,9 +499,9 @@ def reset_during_the_backlog_of_a_shuffle(shop):
     shop.work()
 
 
-@follows("pass --shuffle to the first run")
+@follows()
 def timers_without_the_right_to_create_backlogs(shop):
-    """The ACLs of a split stay enough, because added partitions cannot be taken back."""
+    """A shuffle that could not end must not begin, because partitions cannot be taken back."""
     create = simulated_admin._validate_new_topic
 
     def deny_backlogs(broker, new):
@@ -508,12 +516,10 @@ def timers_without_the_right_to_create_backlogs(shop):
     for card in CARDS:
         shop.kafka.append("payments", card.encode(), b"0")
     command = f"{RESCALE} --record-key unpaid=same"
-    assert "leave out --shuffle" in shop.run(f"{command} --shuffle", 2)
-    shop.errors.append(shop.run(command))
-    shop.start()
-    shop.stop()
-    shop.sleep(900)
-    shop.run(command)
+    assert "pass --producers-stopped" in shop.run(command, 2)
+    shop.stop(shop.start())
+    shop.run(f"{command} --producers-stopped")
+    shop.sleep(10)
     shop.start()
     for card in CARDS:
         shop.kafka.append("payments", card.encode(), b"1")

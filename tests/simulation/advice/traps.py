@@ -8,7 +8,7 @@ from functools import partial
 
 from simulation.advice.imports import JAVA, export, read_clock, read_entries
 from simulation.advice.shop import CARDS, balances, fail, follows, topic
-from simulation.advice.upgrades import CUTOVER
+from simulation.advice.upgrades import CUTOVER, ROLLBACK
 
 
 def warns(shop, command, phrase):
@@ -121,13 +121,18 @@ def count(app, step=1, *, skips_seen=False):
     app.agent(topic(app, "payments"), name="count")(count_new if skips_seen else count_all)
 
 
+def list_harms(shop):
+    shop.run("upgrade status MODULE:APP -o json")
+    return json.loads(shop.output)["harms"]
+
+
 def start_rebuild(shop, declare, rebuild, version=2):
     shop.deploy(declare, version, upgrade_from="shop", rebuild=rebuild)
     shop.start(shop.add_machine(version))
     shop.sleep(5)
 
 
-@follows("as if every record", "to rebuild=, run")
+@follows("Stop the new version, add")
 def rebuild_with_carried_ids(shop):
     shop.deploy(declare := partial(count, skips_seen=True))
     shop.start()
@@ -181,20 +186,23 @@ def rebuild_with_carried_prices(shop):
         convert(app, fee)
         count(app, 1 + fee)
 
-    status = "upgrade status MODULE:APP"
     shop.deploy(declare)
     shop.pay("deposits")
     shop.start()
     shop.pay()
     start_rebuild(shop, partial(declare, fee=1), ["sums", "counts"])
     # The rates have never changed, and the other carried table is only written.
-    assert not warns(shop, status, "carried table")
+    assert list_harms(shop) == []
     differing = {each["name"] for each in json.loads(shop.output)["tables"] if each["differing"]}
     assert differing == {"sums", "counts"}
     shop.pay("deposits")
     shop.sleep(3)
-    assert warns(shop, status, "computes sums from old records")
-    assert "carried table rates" in shop.run(CUTOVER)
+    assert list_harms(shop) == ["carried_reads"]
+    assert "carried table rates" in shop.run(CUTOVER, 4)
+    shop.run(f"{CUTOVER} --accept carried_reads")
+    shop.pay()
+    shop.pay("deposits")
+    assert "shop computes sums from old records" in shop.run(ROLLBACK, 4)
 
 
 def count_payments(app, *, is_regrouped=False):
@@ -208,16 +216,17 @@ def count_payments(app, *, is_regrouped=False):
             counts[event.key] += 1
 
 
-@follows()
+@follows("Then stop the new version, run")
 def upgrade_carries_a_repartitioned_table(shop):
-    status, regrouped = "upgrade status MODULE:APP", partial(count_payments, is_regrouped=True)
+    regrouped = partial(count_payments, is_regrouped=True)
     shop.deploy(count_payments)
     shop.start()
     shop.pay()
     start_rebuild(shop, regrouped, [])
-    assert warns(shop, status, "add counts to rebuild=")
+    error = shop.run(CUTOVER, 4)
+    assert "Add counts to rebuild=" in error
     shop.stop()
     shop.deploy(regrouped, 2, upgrade_from="shop", rebuild=["counts"])
-    shop.run("reset MODULE:APP --execute")
+    shop.follow(error, "reset")
     shop.start()
-    assert not warns(shop, status, "add counts to rebuild=")
+    shop.run(CUTOVER)

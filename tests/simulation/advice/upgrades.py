@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from functools import partial
 
 from confluent_kafka import Consumer
@@ -132,10 +133,11 @@ def imported_table_is_carried_over(shop):
     _reset_and_cut_over(shop, shop.run(CUTOVER, 4), balances, upgrade_from="shop")
 
 
-@follows("To proceed anyway")
+@follows("If that is intended, add --accept ")
 def lost_correction_is_accepted(shop):
     _, change = _lose_a_correction(shop)
-    shop.run(f"{CUTOVER} --accept")
+    shop.run(f"{CUTOVER} --accept lost_input", 4)
+    assert "Accepted lost_corrections" in shop.run(f"{CUTOVER} --accept lost_corrections")
     shop.expected["card0"] -= change
     shop.expect_exact()
 
@@ -195,6 +197,102 @@ def unknown_writer(shop):
     _start_both(shop, _with_hidden_writer, **settings)
     declared = partial(_with_hidden_writer, uses=["balance"])
     _reset_and_cut_over(shop, shop.run(CUTOVER, 4), declared, **settings)
+
+
+def _with_wider_group_by(app, partitions=2):
+    """Only a helper names the table, so a worker cannot refuse the counts at its start."""
+    balance, totals = app.Table("balance", default=int), topic(app, "totals")
+
+    def add(card, cents):
+        balance[card] += cents
+        return balance[card]
+
+    @app.agent(topic(app, "payments"), name="payments")
+    async def _(stream):
+        async for card, cents in stream.group_by(
+            get_record_key, name="card", partitions=partitions
+        ).items():
+            await totals.send(key=card, value=add(card, cents))
+
+
+@follows("and start it with the next version number")
+def carried_table_behind_a_wider_group_by(shop):
+    shop.deploy(_with_wider_group_by)
+    _start_both(shop, partial(_with_wider_group_by, partitions=3))
+    assert not shop.worker.exits, shop.worker.exits
+    error = shop.run(CUTOVER, 4)
+    assert "Set partitions=2 for that group_by()" in error
+    shop.stop()
+    shop.follow(error, "upgrade finish")
+    shop.deploy(_with_wider_group_by, 3, upgrade_from="shop")
+    shop.worker = shop.add_machine(3)
+    _cut_over(shop)
+
+
+def _with_minutes(app, inputs):
+    """Also count the records of ``inputs`` per minute, and report each deposit and minute."""
+    balances(app)
+
+    async def report(key, count):
+        await topic(app, "minutes").send(key=key[0], value=count)
+
+    minutes = app.Table("minutes", default=int, on_window_close=report).tumbling(60, grace=0)
+
+    async def count(stream):
+        async for event in stream.events():
+            minutes[event.key] += 1
+            if event.message.topic == "deposits":
+                await topic(app, "receipts").send(key=event.key, value=event.value)
+
+    for name in inputs:
+        app.agent(topic(app, name), name=f"count_{name}")(count)
+
+
+def _start_with_new_input(shop, inputs):
+    for name in ("minutes", "receipts"):
+        shop.kafka.create_topic(name, 1)
+    for _ in range(2):
+        shop.expected -= shop.pay("deposits")
+        shop.sleep(120)
+    _start_both(shop, partial(_with_minutes, inputs=inputs))
+
+
+@follows()
+def new_input_of_new_windows_waits_for_the_cutover(shop):
+    _start_with_new_input(shop, ["deposits"])
+    shop.run(CUTOVER)
+    shop.expect_exact()
+    shop.sleep(5)
+    assert len(shop.read("receipts")) == 2 * len(CARDS)
+    assert {*shop.read("minutes")} == {(card, 1) for card in CARDS}
+    assert "shop-v2-late" not in shop.kafka.topics() or not shop.read("shop-v2-late")
+
+
+@follows("take that input out of its code")
+def new_input_beside_a_shared_one(shop):
+    _start_with_new_input(shop, ["payments", "deposits"])
+    error = shop.run(CUTOVER, 4)
+    shop.run("upgrade status MODULE:APP -o json")
+    assert json.loads(shop.output)["harms"] == ["lost_output"]
+    without = partial(_with_minutes, inputs=["payments"])
+    _reset_and_cut_over(shop, error, without, upgrade_from="shop")
+    shop.stop()
+    shop.deploy(partial(_with_minutes, inputs=["payments", "deposits"]), 2, upgrade_from="shop")
+    shop.start()
+    shop.wait(lambda: len(shop.read("receipts")) == 2 * len(CARDS))
+
+
+@follows()
+def wait_is_one_deadline(shop):
+    """The new workers start late, and the old ones not at all."""
+    shop.work()
+    shop.deploy(balances, 2, upgrade_from="shop")
+    shop.worker = shop.add_machine(2)
+    scheduler = shop.simulation.scheduler
+    scheduler.call_later(20, shop.worker.start)
+    began_s = scheduler.now
+    assert "was not ready for the cutover within 30 s" in shop.run(CUTOVER, 1)
+    assert 30 <= scheduler.now - began_s < 35
 
 
 def _with_sets(app):
@@ -267,7 +365,8 @@ def dead_letters_of_the_former_version_are_deleted(shop):
     _retire(shop)
     shop.run(FINISH, 4)
     shop.expected.clear()
-    _finish(shop, "--accept")
+    shop.run(f"{FINISH} --accept unchecked_sink", 4)
+    _finish(shop, "--accept lost_dead_letters")
 
 
 @follows("cannot be checked (")

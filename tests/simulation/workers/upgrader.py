@@ -9,6 +9,7 @@ from functools import partial
 from itertools import pairwise
 from typing import Any
 
+from onceflow.decisions.harms import HarmName
 from onceflow.decisions.upgrade.cutover import UpgradeStage
 from onceflow.engine.context.worker_context import dead_letter_topic_name
 from onceflow.engine.runtime.runtime import EngineRuntime, get_runtime
@@ -256,7 +257,11 @@ class Upgrader:
             except DataAtRisk as error:
                 if not all(map(_REORDERED_LIST.match, str(error).splitlines()[:-1])):
                     raise
-                await switch(runtime, CutoverOptions(wait_s=WAIT_S, accept=True), self._say)
+                await switch(
+                    runtime,
+                    CutoverOptions(wait_s=WAIT_S, accept=[HarmName.REORDERED_INPUT]),
+                    self._say,
+                )
 
         self._repeat(operation, command)
         if self._ledger.active is not target and not self._simulation.problems:
@@ -268,7 +273,8 @@ class Upgrader:
         """Stop and remove all earlier versions. Their dead letters are given up."""
         kafka, earlier = self._simulation.kafka, self._plan.versions[: self._new.number - 1]
         queues = (dead_letter_topic_name(app_id(each.number)) for each in earlier)
-        options = UpgradeFinishOptions(accept=any(map(kafka.records, queues)))
+        has_letters = any(map(kafka.records, queues))
+        options = UpgradeFinishOptions(accept=[HarmName.LOST_DEAD_LETTERS] * has_letters)
 
         async def command(runtime: EngineRuntime) -> None:
             await execute_upgrade_finish(

@@ -408,7 +408,7 @@ def _is_read_before_cutover(
     running: Sequence[DataflowProcessor],
     flow: ShadowDataflow,
     computed: set[str],
-    tables: Collection[str],
+    tables: Mapping[str, ShadowTablePlan],
 ) -> bool:
     """Return whether the standby in a blue/green upgrade reads ``topic`` before the cutover.
 
@@ -421,9 +421,12 @@ def _is_read_before_cutover(
         return False
     if any(each not in running for each in readers):
         return False
-    # The readers' output would be discarded. An event-time table needs the topic anyway, or its
-    # windows could close without the topic's records.
-    return bool(used & flow.timed) or not any(each.has_output for each in readers)
+    # The readers' output would be discarded. An event-time table with other inputs needs the topic
+    # anyway, or its windows could close without the topic's records. A rebuilt one must not emit
+    # the windows that its predecessor has emitted.
+    if timed := [tables[each] for each in used & flow.timed & computed]:
+        return any(each.inputs or each.source for each in timed)
+    return not any(each.has_output for each in readers)
 
 
 def find_lost_writers(

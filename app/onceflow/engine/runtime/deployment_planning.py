@@ -26,6 +26,7 @@ from onceflow.decisions.upgrade.standby_planning import (
 from onceflow.decisions.upgrade.table_manifest import ShadowPlan, TopicUse
 from onceflow.engine.context.worker_context import wall_ms
 from onceflow.engine.runtime.deployment_review import DeploymentReview
+from onceflow.engine.upgrade.carried_dependencies import list_carried_tables_to_rebuild
 from onceflow.engine.upgrade.manifest import (
     build_dataflow_processors,
     expand_renames,
@@ -141,5 +142,10 @@ def plan_rebuild(
     processors = build_dataflow_processors(runtime.context, runtime.state_registry, runtime.graph)
     internal = frozenset(topics) - inputs
     flow = ShadowDataflow(processors, shared, internal, inputs - shared, frozenset())
-    rebuild, plan = complete_rebuild(pairing, flow)
-    return sorted(rebuild), plan
+    edges = runtime.graph.map_edges_to_origins().keys()
+    while True:
+        rebuild, plan = complete_rebuild(pairing, flow)
+        # A cutover refuses a table that was computed with the later entries of a carried one.
+        if not (read := list_carried_tables_to_rebuild(runtime.app.agents, edges, plan)):
+            return sorted(rebuild), plan
+        pairing = pairing._replace(standby=structs.replace(new, rebuild=(*rebuild, *read)))

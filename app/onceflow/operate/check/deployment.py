@@ -173,11 +173,6 @@ def _iter_unknown_of_rebuild(plan: ShadowPlan) -> Iterator[str]:
             f"Whether the input still has every record that {', '.join(computed)} depends on. The "
             "cutover checks that, and changes nothing if not."
         )
-    if carried := sorted(e for e in plan.shared_reads if not e.endswith("-finished")):
-        yield (
-            f"Whether the rebuilt state depends on {', '.join(carried)}, whose present entries "
-            "its agents would read. If it does, add that table to rebuild=."
-        )
 
 
 def _iter_unknown(review: DeploymentReview, changes: Sequence[Change]) -> Iterator[str]:

@@ -76,6 +76,15 @@ class ChangelogSurvey:
         advice = "Entries may be missing or outdated. See 'onceflow docs disaster-recovery'."
         return f"{describe_losses(losses)} {advice}" if losses else ""
 
+    def iter_harms_of_moving(self, topics: Collection[str]) -> Iterator[Harm]:
+        """Yield a harm if the state would be restored from changelogs that may lack records."""
+        if losses := {p: e for p, e in self.list_possible_losses().items() if p.topic in topics}:
+            yield Harm(
+                HarmName.INCOMPLETE_STATE,
+                f"{describe_losses(losses)} Workers would replace their state stores with what is "
+                "left. Repair the changelogs first, as 'onceflow docs disaster-recovery' explains.",
+            )
+
     def require_readable(self, accepted: Collection[str], report: Callable[[str], None]) -> None:
         """Raise `DataAtRisk` if entries would be read from a changelog that has lost records.
 

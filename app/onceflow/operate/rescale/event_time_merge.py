@@ -38,7 +38,7 @@ from onceflow.operate.stopped_app.lockout_plan import LockoutPlan, PreservedOffs
 from onceflow.schemas.registered_schema import VALUE_HEADER, prepend_header_schema_ids
 from onceflow.state.window_key_codec import GRACE_KEY, to_changelog_key
 
-_CLOSE_TIME_KEYS: Final = frozenset({to_changelog_key(GRACE_KEY), window_state_codec.GRACE_KEY})
+CLOSE_TIME_KEYS: Final = frozenset({to_changelog_key(GRACE_KEY), window_state_codec.GRACE_KEY})
 
 
 def read_event_times(runtime: EngineRuntime, run: RecordRun) -> list[int]:
@@ -114,7 +114,7 @@ class _PartitionSummary(NamedTuple):
 
     @property
     def closed_ms(self) -> int | None:
-        rows = [orjson.loads(row) for key in _CLOSE_TIME_KEYS if (row := self.metadata.get(key))]
+        rows = [orjson.loads(row) for key in CLOSE_TIME_KEYS if (row := self.metadata.get(key))]
         return next((at_ms for row in rows for at_ms in row[1:]), None)
 
 
@@ -145,9 +145,9 @@ def _merge_metadata_rows(old: Sequence[_PartitionSummary]) -> dict[bytes, bytes 
     lowest, filled = min(old, key=lambda e: e.closed_ms or 0), [e for e in old if e.has_rows]
     merged: dict[bytes, bytes | None] = {}
     for key in sorted({key for each in old for key in each.metadata}):
-        sources = [lowest] if key in _CLOSE_TIME_KEYS else filled
+        sources = [lowest] if key in CLOSE_TIME_KEYS else filled
         merged[key] = next((row for each in sources if (row := each.metadata.get(key))), None)
-        if key in _CLOSE_TIME_KEYS:
+        if key in CLOSE_TIME_KEYS:
             merged[key] = merge_close_time_rows(merged[key], [e.metadata.get(key) for e in old])
     return merged
 

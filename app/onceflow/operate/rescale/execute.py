@@ -7,10 +7,10 @@ import time
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import closing
 from dataclasses import replace
-from functools import partial
 from math import inf
 from typing import Any
 
+from onceflow.decisions.harms import Harm, HarmName
 from onceflow.decisions.rescale_plan import (
     RescaledTopic,
     RescaleStage,
@@ -30,6 +30,7 @@ from onceflow.kafka.configuration import ClientConfig
 from onceflow.limits import OFFSETS_S_MAX, RESCALE_SAMPLE_RECORDS
 from onceflow.operate.lag import fetch_last_rescale
 from onceflow.operate.progress_reporting import PrintLine
+from onceflow.operate.rescale.calendar_bounds import iter_mixed_bounds
 from onceflow.operate.rescale.executor import (
     ImportFunction,
     RescaleExecutor,
@@ -54,6 +55,7 @@ from onceflow.operate.rescale.preconditions import (
     has_record_of_other_count,
     identify_key_hashing,
     is_outer_join_timer_table,
+    list_overtaken_tables,
     marks_pending_records,
 )
 from onceflow.operate.rescale.row_migration import (
@@ -107,10 +109,6 @@ async def collect_rescale_facts(
         topics = select_topics_to_grow(request, last, counts, found)
         if rescale is not None and _must_begin_again(rescale, request, topics, present, read):
             rescale = None
-        if request.is_shuffle and rescale is None:
-            await _check_backlogs_can_be_created(
-                admin, app.conf.id, read & {*topics}, request.count
-            )
     is_new = last is None or last.stage is RescaleStage.DONE
     expected = counts if last is None or is_new else {n: e.count for n, e in last.topics.items()}
     has_more = any(present.get(name, 0) > expected.get(name, inf) for name in topics)
@@ -151,9 +149,34 @@ async def collect_rescale_facts(
         backlogs={} if last is None else last.backlogs,
         old_times=() if last is None else last.old_times,
         settled=request.settled & {n for n, count in present.items() if count == request.count},
+        overtaken=list_overtaken_tables(runtime, topics),
     )
-    inspect = partial(_inspect_records, app, request, facts, present)
-    return facts if is_moving else await asyncio.to_thread(inspect)
+    if is_moving:
+        return facts
+    facts = await asyncio.to_thread(_inspect_records, app, request, facts, present)
+    return await _inspect_new_shuffle(app, request, facts, report)
+
+
+async def _inspect_new_shuffle(
+    app: Any, request: RescaleRequest, facts: RescaleFacts, report: PrintLine
+) -> RescaleFacts:
+    """Check what must hold before a shuffle begins, because workers then read no more input."""
+    if not facts.is_shuffle or facts.growth is not None:
+        return facts
+    runtime = get_runtime(app)
+    config = runtime.clients.config
+    if has_stale_producers(request, facts) and not facts.has_more:
+        with closing(KafkaAdmin(config)) as admin:
+            read = facts.inputs | facts.between
+            await _check_backlogs_can_be_created(admin, app.conf.id, read, request.count)
+    harms: list[Harm] = []
+    for source in runtime.state_registry.list_state_sources():
+        topic = facts.topics.get(str(source.changelog_topic_name))
+        if topic is not None:
+            rows = create_changelog_row_accessor(app, source, SAME_AS_RECORD_KEY, str, report)
+            mixed = iter_mixed_bounds(config, source, rows, topic.before)
+            await asyncio.to_thread(harms.extend, mixed)
+    return replace(facts, harms=harms)
 
 
 def _must_begin_again(
@@ -169,13 +192,14 @@ def _must_begin_again(
 
 
 async def _check_backlogs_can_be_created(
-    admin: KafkaAdmin, app_id: str, topics: set[str], count: int
+    admin: KafkaAdmin, app_id: str, topics: Collection[str], count: int
 ) -> None:
     names = frozenset(format_backlog_topic(app_id, each, count) for each in topics)
     if denied := await find_uncreatable_topics(admin, names):
         raise ConfigError(
             f"A shuffle may need the topics {', '.join(sorted(denied))}, which the ACLs do not "
-            "allow to be created. Nothing was changed. Allow that, or leave out --shuffle."
+            "allow to be created. Nothing was changed. Allow that. Or stop the producers, let the "
+            "workers catch up, and pass --producers-stopped."
         )
 
 
@@ -230,7 +254,8 @@ def _needs_shuffle(
     if request.count % before or not {present[each.topic] for each in starts} <= counts:
         return True
     moves_now = facts.growth is not None or not has_stale_producers(request, facts)
-    if request.is_shuffle and not moves_now:
+    is_order_kept = facts.overtaken and HarmName.REORDERED_INPUT not in request.accept
+    if (request.is_shuffle or is_order_kept) and not moves_now:
         return True
     if any(at < 0 or (moves_now and get_sort_state(state, each)) for each, at in starts.items()):
         return True

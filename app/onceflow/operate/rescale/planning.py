@@ -16,6 +16,7 @@ from math import gcd
 
 from onceflow.decisions.commit.offset_metadata_codec import PartitionReleaseState, parse_marker
 from onceflow.decisions.event_time.old_partition_times import OldPartitionTimes
+from onceflow.decisions.harms import Harm, HarmName, list_accepted_harms, list_refusals
 from onceflow.decisions.rescale_plan import (
     REPARTITION_ADVICE,
     REPARTITION_BACK_ADVICE,
@@ -77,6 +78,7 @@ class RescaleRequest:
             with too few entries for this check must be listed here.
         settled: The topics whose producers are known to use their present partition count.
         is_shuffle: Whether to shuffle even where a split is possible.
+        accept: The names of the harms despite which to proceed.
     """
 
     topic: str
@@ -87,6 +89,7 @@ class RescaleRequest:
     way: RescaleDirection = RescaleDirection.FORWARD
     settled: frozenset[str] = frozenset()
     is_shuffle: bool = False
+    accept: frozenset[str] = frozenset()
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,6 +138,9 @@ class RescaleFacts:
             such record was found.
         backlogs, old_times: Those that the application has so far.
         settled: The topics of `RescaleRequest.settled` that have the new count already.
+        overtaken: The tables whose updates the records of the old partitions could overtake while
+            the new partitions wait.
+        harms: The harms that the stored state shows.
     """
 
     state: StoppedAppState
@@ -155,6 +161,8 @@ class RescaleFacts:
     backlogs: Mapping[Partition, Backlog] = field(default_factory=dict[Partition, Backlog])
     old_times: tuple[OldPartitionTimes, ...] = ()
     settled: frozenset[str] = frozenset()
+    overtaken: Sequence[str] = ()
+    harms: Sequence[Harm] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -172,6 +180,7 @@ class RescalePlan:
             record keys.
         way: Whether rows move to the new partitions, or back for ``--undo``.
         needs_workers: Whether workers have to finish some work before the rows can move.
+        accepted: A line for each harm that the user has accepted.
     """
 
     app_id: str
@@ -186,6 +195,7 @@ class RescalePlan:
     forms: Mapping[str, str]
     way: RescaleDirection = RescaleDirection.FORWARD
     needs_workers: bool = False
+    accepted: Sequence[str] = ()
 
 
 def has_stale_producers(request: RescaleRequest, facts: RescaleFacts) -> bool:
@@ -281,7 +291,32 @@ def _follow_further_growth(
 def plan_rescale(app_id: str, request: RescaleRequest, facts: RescaleFacts) -> RescalePlan:
     """Return the next step of a rescale, with the reasons that block it."""
     if request.way is RescaleDirection.BACK and facts.growth is not None:
-        return _plan_rescale_undo(app_id, request, facts, facts.growth)
+        plan = _plan_rescale_undo(app_id, request, facts, facts.growth)
+    else:
+        plan = _plan_next_run(app_id, request, facts)
+    harms = [*facts.harms, *_iter_overtaking(request, facts, plan)]
+    refusals = [each.removesuffix(".") for each in list_refusals(harms, request.accept)]
+    accepted = list_accepted_harms(harms, request.accept)
+    return replace(plan, refusals=[*plan.refusals, *refusals], accepted=accepted)
+
+
+def _iter_overtaking(
+    request: RescaleRequest, facts: RescaleFacts, plan: RescalePlan
+) -> Iterator[Harm]:
+    """Yield a harm if workers would read the old partitions alone, and that changes results."""
+    is_undo = plan.way is RescaleDirection.BACK
+    is_begun = is_undo or (plan.stage is RescaleStage.SETTLING and facts.growth is None)
+    is_flowing = request.producers is InputProducerRunState.RUNNING
+    if facts.overtaken and is_begun and is_flowing and not facts.is_shuffle:
+        yield Harm(
+            HarmName.REORDERED_INPUT,
+            "while the new partitions wait, event time does not advance, so records would overtake "
+            f"the callbacks and updates of {', '.join(facts.overtaken)}: stop the producers until "
+            "the rescale is complete, and pass --producers-stopped.",
+        )
+
+
+def _plan_next_run(app_id: str, request: RescaleRequest, facts: RescaleFacts) -> RescalePlan:
     before, count = next((each.before, each.count) for each in facts.topics.values())
     rescale = facts.growth
     is_moving = rescale is not None and rescale.stage is not RescaleStage.SETTLING

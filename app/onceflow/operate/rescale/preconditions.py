@@ -14,12 +14,12 @@ The checks run before any partition is added. There are three cases:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import replace
 from math import inf
 from typing import Any, cast
 
-from onceflow.decisions.rescale_plan import REPARTITION_ADVICE, RescaledTopic, RescaleStage
+from onceflow.decisions.rescale_plan import REPARTITION_ADVICE, RescaledTopic
 from onceflow.engine.calls.earlier_offsets import is_earlier_offset
 from onceflow.engine.intake.misrouted_records import route_shuffled_record
 from onceflow.engine.runtime.runtime import EngineRuntime
@@ -31,7 +31,6 @@ from onceflow.ids import Partition
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.kafka.partitioner import find_count_of_placement, partition_for
 from onceflow.kafka.records import RecordRun
-from onceflow.operate.rescale.planning import RescaleDirection, RescaleFacts, RescalePlan
 from onceflow.operate.state.changelog_rows import ChangelogRowAccessor, read_log_chunks
 from onceflow.operate.state.scratch_store import ScratchStore
 from onceflow.schemas.registered_schema import strip_schema_prefix
@@ -86,24 +85,18 @@ def explain_why_producers_must_stop(runtime: EngineRuntime, source: Any, settle_
     )
 
 
-def warn_of_delayed_callbacks(
-    runtime: EngineRuntime, plan: RescalePlan, facts: RescaleFacts, report: Callable[[str], None]
-) -> None:
-    """Warn if records could overtake callbacks while a split or an undo settles."""
-    names = ", ".join(sorted(each.name for each in runtime.punctuator.order_sensitive_tables))
-    if not names or plan.stage is not RescaleStage.SETTLING or facts.is_shuffle:
-        return
-    remedy = (
-        "start no worker until you have run this command again without --undo"
-        if plan.way is RescaleDirection.BACK
-        else "pass --shuffle to the first run, or stop the producers and pass --producers-stopped"
-    )
-    report(
-        f"Warning: until the next run, event time does not advance, so the callbacks of {names} "
-        "wait, except that a record's own key gets its due timer or expiry first. Records can "
-        "still cancel due timers and renew due entries of other keys, and do not see the results "
-        f"of due windows. To avoid that, {remedy}."
-    )
+def list_overtaken_tables(runtime: EngineRuntime, growing: Collection[str]) -> list[str]:
+    """Return the tables whose changes would come too late for the records that a split lets pass.
+
+    Between the two runs, event time does not advance, so due callbacks wait. And the readers of a
+    global table do not see the writes of the records that wait in the new partitions.
+    """
+    tables = [
+        each
+        for each in runtime.state_registry.list_tables()
+        if each.is_global and each.changelog_topic_name in growing and not each.materialized_topics
+    ]
+    return sorted({each.name for each in (*tables, *runtime.punctuator.order_sensitive_tables)})
 
 
 def explain_immovable_table(

@@ -14,13 +14,15 @@ the output immediately, and starting over ensures that no check is skipped.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import closing
 from dataclasses import dataclass
 from enum import Enum, auto
 from typing import TYPE_CHECKING, Final
 
+from onceflow.decisions.harms import list_accepted_harms
 from onceflow.decisions.upgrade.cutover import UpgradeRole, UpgradeStage, WindowClosingProgress
+from onceflow.decisions.upgrade.cutover_harms import CUTOVER_HARMS
 from onceflow.decisions.upgrade.table_manifest import (
     ChangelogCopyPosition,
     Deactivation,
@@ -46,12 +48,12 @@ from onceflow.operate.upgrade.cutover_readiness import (
 )
 from onceflow.operate.upgrade.status import (
     CutoverRiskChecker,
+    CutoverRisks,
     Progress,
     check_no_blockers,
     compute_upgrade_progress,
     describe_window_overlap,
     find_static_cutover_blockers,
-    report_accepted_blockers,
 )
 from onceflow.operate.upgrade.version_state_reader import (
     VersionPairReader,
@@ -83,6 +85,9 @@ for each topic that it passes through.
 _ROUND_S_MAX: Final = 10.0
 """How long a blue/green cutover waits per attempt for both versions to clear their backlog."""
 
+_PAUSE_S_MIN: Final = 10.0
+"""How long a cutover that has paused the output may continue, even if its deadline is nearer."""
+
 _REPORT_INTERVAL_S: Final = 5.0
 """Interval at which a waiting cutover reports why it is waiting."""
 
@@ -103,15 +108,15 @@ class CutoverOptions:
     The standby is the application version that is about to become active.
 
     Attributes:
-        accept: Whether to proceed even if the checks find that results could be wrong.
+        accept: The names of the harms despite which to proceed.
         now: Whether to switch without waiting for a window boundary that both versions share.
             The standby's first windows may then overlap a period that was already emitted.
-        wait_s: How long to wait for the standby to start and to catch up.
+        wait_s: How long the command may wait in all, for the standby to start and to catch up.
         with_calls: In a rollback, whether the standby's agents may call external services
             while they catch up. The active version has already made those calls.
     """
 
-    accept: bool = False
+    accept: Collection[str] = ()
     now: bool = False
     wait_s: float = 600.0
     with_calls: bool = False
@@ -134,8 +139,8 @@ async def cut_over(runtime: EngineRuntime, options: CutoverOptions, report: Prin
         DataAtRisk: A check found that the cutover could give wrong results.
         OnceflowError: The cutover timed out. The old version is still active.
     """
-    with closing(await open_version_pair(runtime, options.wait_s, report)) as versions:
-        return await activate_version(versions, CutoverDirection.NEW, options, report) or 0.0
+    _, paused_s = await activate_version(runtime, CutoverDirection.NEW, options, report)
+    return paused_s or 0.0
 
 
 async def roll_back(runtime: EngineRuntime, options: CutoverOptions, report: PrintMessage) -> float:
@@ -143,8 +148,8 @@ async def roll_back(runtime: EngineRuntime, options: CutoverOptions, report: Pri
 
     This function raises the same errors as `cut_over`.
     """
-    with closing(await open_version_pair(runtime, options.wait_s, report)) as versions:
-        return await activate_version(versions, CutoverDirection.OLD, options, report) or 0.0
+    _, paused_s = await activate_version(runtime, CutoverDirection.OLD, options, report)
+    return paused_s or 0.0
 
 
 def is_cutover_needed(
@@ -167,22 +172,24 @@ def describe_already_active(direction: CutoverDirection, active: VersionSnapshot
 
 
 async def activate_version(
-    versions: VersionPairReader,
+    runtime: EngineRuntime,
     direction: CutoverDirection,
     options: CutoverOptions,
     report: PrintMessage,
-) -> float | None:
+) -> tuple[str, float | None]:
     """Make the version that ``direction`` selects the active version.
 
-    Return for how many seconds the output was paused, or None if that version was already active.
+    Return its id, and for how many seconds the output was paused; None if it was already active.
     """
-    active, standby = await versions.read_both_versions()
-    with closing(CutoverExecutor(versions, options, report)) as cutover:
-        if is_cutover_needed(direction, active, standby):
-            return await cutover.run()
-        await cutover.cancel_interrupted()
+    deadline_s = env.monotonic() + options.wait_s
+    with closing(await open_version_pair(runtime, options.wait_s, report)) as versions:
+        active, standby = await versions.read_both_versions()
+        with closing(CutoverExecutor(versions, options, deadline_s, report)) as cutover:
+            if is_cutover_needed(direction, active, standby):
+                return standby.name, await cutover.run()
+            await cutover.cancel_interrupted()
     report(describe_already_active(direction, active))
-    return None
+    return active.name, None
 
 
 class CutoverExecutor:
@@ -192,18 +199,22 @@ class CutoverExecutor:
     """
 
     def __init__(
-        self, versions: VersionPairReader, options: CutoverOptions, report: PrintMessage
+        self,
+        versions: VersionPairReader,
+        options: CutoverOptions,
+        deadline_s: float,
+        report: PrintMessage,
     ) -> None:
         self._versions = versions
         self._options = options
         self._report = report
         self._backlog = CutoverBacklogReader(versions)
-        self._risk_checker = CutoverRiskChecker(versions.runtime)
+        self._risk_checker = CutoverRiskChecker(versions.runtime, deadline_s)
         self._writer: CliTransactionWriter | None = None
         self._role_number = 0
-        self._deadline_s = env.monotonic() + options.wait_s
+        self._deadline_s = deadline_s
         self._paused_at_s = self._last_report_s = env.monotonic()
-        self._warnings: set[str] = set()
+        self._reported: set[str] = set()
 
     def close(self) -> None:
         """Close the Kafka clients that the blue/green cutover uses, including its producer."""
@@ -255,19 +266,15 @@ class CutoverExecutor:
         progress = await self._fence_other_commands()
         if progress is None:
             return
-        if self._options.accept:
-            report_accepted_blockers(find_static_cutover_blockers(progress), self._report)
-        else:  # Warnings are premature while the standby may be far behind.
-            check_no_blockers(
-                progress.active.name, (await self._risk_checker.find_risks(progress)).blockers
-            )
+        # Warnings are premature while the standby may be far behind.
+        risks = await self._find_risks(progress)
+        check_no_blockers(progress.active.name, risks.blockers, self._options.accept)
         await self._assign_roles(
             UpgradeStage.ACTIVE,
             UpgradeStage.SHADOW,
             self._build_allow_external_calls_records(progress.standby),
         )
-        if not self._options.accept:
-            await self._check_risks(await self._wait_for_catch_up(is_final=False))
+        await self._check_risks(await self._wait_for_catch_up(is_final=False))
         while True:
             await self._wait_for_catch_up(is_final=True)
             try:
@@ -376,15 +383,19 @@ class CutoverExecutor:
             standby.name: [kinds.DEACTIVATION.encode(None, Deactivation(period, allows_calls=True))]
         }
 
+    async def _find_risks(self, progress: Progress, *, is_paused: bool = False) -> CutoverRisks:
+        if {*CUTOVER_HARMS}.issubset(self._options.accept):  # No comparison could block it.
+            return CutoverRisks([*find_static_cutover_blockers(progress)], [], [])
+        return await self._risk_checker.find_risks(progress, is_paused=is_paused)
+
     async def _check_risks(self, progress: Progress, *, is_paused: bool = False) -> None:
-        if self._options.accept:
-            return
-        risks = await self._risk_checker.find_risks(progress, is_paused=is_paused)
-        for warning in risks.warnings:
-            if warning not in self._warnings:
-                self._warnings.add(warning)
-                self._report(f"Warning: {warning}")
-        check_no_blockers(progress.active.name, risks.blockers)
+        risks = await self._find_risks(progress, is_paused=is_paused)
+        check_no_blockers(progress.active.name, risks.blockers, self._options.accept)
+        lines = [f"Warning: {each}" for each in risks.warnings]
+        for line in [*lines, *list_accepted_harms(risks.blockers, self._options.accept)]:
+            if line not in self._reported:
+                self._reported.add(line)
+                self._report(line)
 
     async def _wait_for_catch_up(self, *, is_final: bool) -> Progress:
         """Wait until the upgrade's inactive version has caught up with the active version.
@@ -400,8 +411,8 @@ class CutoverExecutor:
             overlaps = is_final and not self._options.now and bool(progress.overlap_ms)
             if not causes and not overlaps:
                 return progress
-            if not self._options.accept:
-                check_no_blockers(progress.active.name, find_static_cutover_blockers(progress))
+            blockers = find_static_cutover_blockers(progress)
+            check_no_blockers(progress.active.name, blockers, self._options.accept)
             if stall_detector.is_stalled(progress.active) and overlaps:
                 raise OnceflowError(
                     f"Cannot cut over: {describe_window_overlap(progress)}. The watermark is not "
@@ -463,6 +474,7 @@ class CutoverExecutor:
             has_committed = not unacked
             elapsed_s = env.monotonic() - began_s
             is_over = not causes or (commits == _CAUGHT_UP_COMMITS and elapsed_s > _CAUGHT_UP_S)
+            is_over |= env.monotonic() > self._deadline_s and elapsed_s > _CAUGHT_UP_S
             if (has_committed and is_over) or elapsed_s > _ROUND_S_MAX:
                 return progress, [*causes, *unacked]
 
@@ -496,6 +508,7 @@ class CutoverExecutor:
         Both versions must also have processed all records in their internal topics. Return the
         upgrade's progress at that point.
         """
+        limit_s = min(CUTOVER_S_MAX, max(_PAUSE_S_MIN, self._deadline_s - self._paused_at_s))
         while True:
             progress = await self._read_progress_while_paused(OffsetReadConsistency.LATEST)
             active, standby = progress.active, progress.standby
@@ -512,9 +525,9 @@ class CutoverExecutor:
                 )
                 if not causes:
                     return reread
-            if env.monotonic() - self._paused_at_s > CUTOVER_S_MAX:
+            if env.monotonic() - self._paused_at_s > limit_s:
                 raise OnceflowError(
-                    f"The cutover was cancelled after {CUTOVER_S_MAX:.0f} s, and {active.name} is "
+                    f"The cutover was cancelled after {limit_s:.0f} s, and {active.name} is "
                     f"active again. It was waiting because {'; '.join(causes)}. No records are "
                     "lost or duplicated. Look for the event cutover_cancelled in the logs of "
                     "those workers, and try again."

@@ -22,6 +22,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
+from onceflow.decisions.harms import Harm, HarmName, list_refusals
 from onceflow.decisions.upgrade.cutover import SHADOW_STAGES, UpgradeRole, UpgradeStage
 from onceflow.engine.clients.offset_backup import QueryRoutingDirectory
 from onceflow.engine.clients.standby_topic import standby_topic_name
@@ -91,13 +92,12 @@ class UpgradeFinishOptions:
     Attributes:
         abandon: If False, remove the old versions, which were active before a cutover. If
             True, remove the new versions (standbys) that have never been active.
-        accept: Whether to proceed even if dead-letter records were not replayed, or a sink
-            cannot be checked.
+        accept: The names of the harms despite which to proceed.
         only: If not empty, remove only the version with this application id.
     """
 
     abandon: bool = False
-    accept: bool = False
+    accept: Collection[str] = ()
     only: str = ""
 
 
@@ -386,14 +386,16 @@ async def _find_removal_blockers(
     if not (stopped.members or removal.is_resumed):
         sinks = await find_unfinished_sink_work(runtime, version)
     blockers = replace(stopped, in_doubt=sinks.in_doubt).find_refusals(_REQUIREMENTS)
-    blockers += sinks.undelivered + ([] if options.accept else sinks.unchecked)
-    if removal.dead_letters and not options.accept:
-        blockers.append(
+    harms = [Harm(HarmName.UNCHECKED_SINK, each) for each in sinks.unchecked]
+    if removal.dead_letters:
+        text = (
             f"its dead-letter queue has {pluralize(removal.dead_letters, 'record')} not yet "
-            f"replayed: use 'onceflow dlq replay MODULE:APP --of {version} --all --execute', or "
-            "add --accept to delete them"
+            f"replayed, which would be deleted: use 'onceflow dlq replay MODULE:APP --of {version} "
+            "--all --execute'."
         )
-    return blockers
+        harms.append(Harm(HarmName.LOST_DEAD_LETTERS, text))
+    refusals = [each.removesuffix(".") for each in list_refusals(harms, options.accept)]
+    return [*blockers, *sinks.undelivered, *refusals]
 
 
 def _describe_resources_not_removed(removal: VersionRemovalPlan, active: str) -> Iterator[str]:

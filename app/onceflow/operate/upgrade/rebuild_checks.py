@@ -6,6 +6,7 @@ something other than the new code may have caused it:
 
 - Input records are missing.
 - An entry was edited manually.
+- Old records were combined with later entries of a carried table.
 - Several input topics may have been processed in another order.
 - A timer or an ``on_expire`` call is pending in only one version.
 - ``close()`` has left other sessions open in the two versions.
@@ -26,9 +27,11 @@ from dataclasses import dataclass, field
 from functools import partial
 from heapq import nsmallest
 from itertools import chain
+from math import inf
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from onceflow.decisions.commit.offset_metadata_codec import parse_marker
+from onceflow.decisions.harms import Harm, HarmName
 from onceflow.decisions.upgrade.cutover import UpgradeStage, WindowClosingProgress
 from onceflow.decisions.upgrade.table_manifest import ShadowPlan, ShadowTablePlan, TtlDefinition
 from onceflow.engine.context.upgrade_role_enforcement import merge_closed_windows
@@ -47,7 +50,7 @@ from onceflow.kafka.changelog_reader import (
 )
 from onceflow.kafka.committed_offsets import OffsetsPending
 from onceflow.kafka.records import RecordRun
-from onceflow.operate.upgrade.carried_reads import CarriedRead, find_carried_reads
+from onceflow.operate.upgrade.carried_reads import find_carried_reads
 from onceflow.operate.upgrade.cutover_readiness import (
     BacklogKind,
     BacklogRange,
@@ -108,7 +111,7 @@ class RebuiltTableReport(NamedTuple):
     compared: int
     differing: int
     examples: list[str]
-    blockers: list[str]
+    blockers: list[Harm]
     warnings: list[str]
 
 
@@ -139,7 +142,7 @@ class _RebuiltTableCheckState:
     missing: str = ""
     corrections: list[bytes] = field(default_factory=list[bytes])
     unrecorded: list[StateCorrection] = field(default_factory=list[StateCorrection])
-    carried_reads: list[CarriedRead] = field(default_factory=list[CarriedRead])
+    carried_reads: list[str] = field(default_factory=list[str])
 
     def apply_run(self, run: RecordRun, downtimes: Sequence[AppDowntime]) -> None:
         """Pass changelog records to ``self.comparison``, and detect manual edits among them.
@@ -185,11 +188,18 @@ class RebuiltTableChecker:
     The inactive version (the standby) rebuilds the tables from the input. The checker reports the
     differences that block the cutover. It keeps a copy of both versions' tables in memory, so that
     each `refresh` reads only new changelog records. Close it after use.
+
+    From the monotonic time ``deadline_s`` on, it does not wait for a version to catch up.
     """
 
     def __init__(
-        self, runtime: EngineRuntime, active: VersionSnapshot, standby: VersionSnapshot
+        self,
+        runtime: EngineRuntime,
+        active: VersionSnapshot,
+        standby: VersionSnapshot,
+        deadline_s: float = inf,
     ) -> None:
+        self._deadline_s = deadline_s
         self._runtime = runtime
         self._active: VersionSnapshot = active
         self._standby: VersionSnapshot = standby
@@ -228,12 +238,9 @@ class RebuiltTableChecker:
             await self._start_table_comparisons(plan)
         if not is_paused:
             await self._compare_while_running()
-            for table in [] if self._was_standby_active_before else self._tables:
-                is_suspect = table.differences or not table.is_comparable
-                table.carried_reads = (
-                    await find_carried_reads(self._runtime, active, standby, table.name)
-                    if is_suspect and plan.shared_reads
-                    else []
+            for table in self._tables if plan.shared_reads else []:
+                table.carried_reads = await find_carried_reads(
+                    self._runtime, active, standby, table.name
                 )
         inputs = {topic for table in self._tables for topic in table.plan.inputs}
         await self._coverage.refresh(self._active, self._standby, inputs, is_paused=is_paused)
@@ -320,7 +327,7 @@ class RebuiltTableChecker:
         try:
             await asyncio.gather(self._read_changelogs(active), self._read_changelogs(standby))
             await self._read_changelogs(active)
-            until_s = env.monotonic() + _CATCH_UP_S
+            until_s = min(env.monotonic() + _CATCH_UP_S, self._deadline_s)
             self._ignore_further_writes(active)
             if not await self._wait_for_catch_up(standby, until_s):
                 return
@@ -460,7 +467,8 @@ class RebuiltTableChecker:
         - The table holds the user's timers, or has an ``on_expire`` callback.
 
         None of these applies if the standby was active before, as in a rollback. Sessions that
-        ``close()`` ends must always have the same bounds.
+        ``close()`` ends must always have the same bounds, and reads of changing carried tables
+        always count.
         """
         has_cause = (
             bool(table.missing)
@@ -468,7 +476,8 @@ class RebuiltTableChecker:
             or is_user_timer_table(table.plan)
             or self._has_on_expire(table)
         )
-        return (has_cause and not self._was_standby_active_before) or self._uses_close(table)
+        is_always_compared = self._uses_close(table) or bool(table.carried_reads)
+        return (has_cause and not self._was_standby_active_before) or is_always_compared
 
     def _uses_close(self, table: _RebuiltTableCheckState) -> bool:
         """Return whether either version has ended a session of a table with ``close()``."""
@@ -496,14 +505,14 @@ class RebuiltTableChecker:
         report = RebuiltTableReport(table.name, compared, len(differences), [], [], [])
         report.examples.extend(table.examples)
         if unreadable := self._coverage.describe_deleted_input(table.plan):
-            report.blockers.append(
+            text = (
                 f"{self._standby.name} cannot bring table {table.name} up to date: {unreadable}. "
                 "To run this code, deploy it as a new version that carries the table over with "
                 "upgrade_from=. To do without those records, --accept alone is not enough: stop "
                 f"the workers of {self._standby.name}, run 'onceflow reset MODULE:APP "
                 "--keep-tables --to kept --execute' with their code, and start them again."
             )
-        self._report_carried_reads(table, report)
+            report.blockers.append(Harm(HarmName.LOST_INPUT, text))
         if differences and self._uses_close(table) and not _list_unmatched(differences):
             report.warnings.append(
                 f"The open sessions of {table.name} have the same bounds in both versions, but "
@@ -515,15 +524,14 @@ class RebuiltTableChecker:
                 f"The new table {table.name} lacks a part of the input: {table.missing}. It "
                 "reflects only the remaining records."
             )
-            return report
         # Callbacks of entries that the standby has yet to close may still change any table.
         is_closing = any(each.may_close_more_entries for each in self._tables)
         is_final = is_paused or not is_closing
-        for text, is_certain in self._describe_risks(table, is_paused=is_paused):
+        for harm, is_certain in self._iter_risks(table, is_paused=is_paused):
             if is_certain and (is_final or not table.is_comparable):
-                report.blockers.append(text)
+                report.blockers.append(harm)
             else:
-                report.warnings.append(f"{text} {_UNDECIDED_SUFFIX}")
+                report.warnings.append(f"{harm.text} {_UNDECIDED_SUFFIX}")
         if table.is_comparable and outcome is None and not is_paused:
             report.warnings.append(
                 f"Table {table.name} was not compared with its predecessor, because "
@@ -531,30 +539,19 @@ class RebuiltTableChecker:
             )
         return report
 
-    def _report_carried_reads(
-        self, table: _RebuiltTableCheckState, report: RebuiltTableReport
-    ) -> None:
-        if not (names := ", ".join(each.table for each in table.carried_reads)):
-            return
-        cause = (
-            f"{self._standby.name} computes {table.name} from old records, but with the current "
-            f"contents of the carried table {names}."
-        )
+    def _describe_carried_reads(self, table: _RebuiltTableCheckState, evidence: str) -> str:
+        names = ", ".join(table.carried_reads)
         remedy = (
-            f"add {names} to rebuild=, run 'onceflow reset MODULE:APP --execute' for the new "
-            "version, and start it again."
+            f"Stop the new version, add {names} to rebuild=, run 'onceflow reset MODULE:APP "
+            "--execute' for it, and start it again."
         )
-        lost = sum(each.standby is None for each in table.differences)
-        if any(each.is_filter for each in table.carried_reads) and 0 < lost == report.compared:
-            report.blockers.append(
-                f"{cause} It has none of the entries of {self._active.name}, as if every record "
-                f"were a duplicate: {remedy}"
-            )
-        else:
-            report.warnings.append(
-                f"{cause} If the results depend on earlier contents, such as prices or the ids of "
-                f"processed records, {remedy}"
-            )
+        if self._was_standby_active_before:
+            remedy = "Deploy its code as a new version that carries the table over."
+        return (
+            f"{self._standby.name} computes {table.name} from old records, but with the current "
+            f"contents of the carried table {names}. The results are wrong if they depend on "
+            f"earlier contents, such as prices or the ids of processed records.{evidence} {remedy}"
+        )
 
     def _format_examples(
         self, table: _RebuiltTableCheckState, differences: Collection[VersionEntryDifference]
@@ -567,12 +564,12 @@ class RebuiltTableChecker:
             else [comparison.describe_difference(at, versions) for at in first]
         )
 
-    def _describe_risks(
+    def _iter_risks(
         self, table: _RebuiltTableCheckState, *, is_paused: bool
-    ) -> Iterator[tuple[str, bool]]:
+    ) -> Iterator[tuple[Harm, bool]]:
         """Yield the reasons why a rebuilt table could give wrong results after a cutover.
 
-        Each item is ``(reason, is_certain)``. ``is_certain`` is True if the table is known to be
+        Each item is ``(harm, is_certain)``. ``is_certain`` is True if the table is known to be
         affected. ``is_paused`` says whether the cutover has stopped both versions at the same
         offsets.
         """
@@ -584,12 +581,17 @@ class RebuiltTableChecker:
                 f" Entries that differ from {active}: {len(differences):,}, such as "
                 f"{table.examples[0]}."
             )
+        if table.carried_reads and (differences or not table.is_comparable):
+            yield Harm(HarmName.CARRIED_READS, self._describe_carried_reads(table, evidence)), True
+        if not table.plan.source:
+            return
         if table.missing and (differences or outcome is None or outcome.unsettled):
             # Windows may yet close, and leave only those that the input still covers.
             is_hopeless = not table.is_comparable and (is_paused or not has_windows(table.plan))
             cause = f"The input no longer covers the rebuilt table {table.name}: {table.missing}."
             later = " Or cut over when the affected windows have closed." * has_windows(table.plan)
-            yield f"{cause}{evidence} {remedy}{later}", bool(differences) or is_hopeless
+            harm = Harm(HarmName.LOST_INPUT, f"{cause}{evidence} {remedy}{later}")
+            yield harm, bool(differences) or is_hopeless
         yield from self._describe_lost_corrections(table, is_paused=is_paused)
         if self._uses_close(table) and (unmatched := _list_unmatched(differences)):
             text = (
@@ -598,20 +600,23 @@ class RebuiltTableChecker:
                 f"one version has: {len(unmatched):,}, such as "
                 f"{self._format_examples(table, unmatched)[0]}."
             )
-            yield f"{text} {self._describe_session_remedy(table)}", True
+            yield (
+                Harm(HarmName.UNMATCHED_WINDOWS, f"{text} {self._describe_session_remedy(table)}"),
+                True,
+            )
             return
         if self._was_standby_active_before or not differences:
             return
         has_callbacks = is_user_timer_table(table.plan) or self._has_on_expire(table)
         if has_callbacks and (text := self._describe_unmatched_callbacks(table)):
-            yield f"{text} {remedy}", True
+            yield Harm(HarmName.UNMATCHED_TIMERS, f"{text} {remedy}"), True
         elif self._depends_on_input_order(table) and not table.missing:
             cause = (
                 f"The rebuilt table {table.name} is computed from several topics "
                 f"({', '.join(table.plan.inputs)}), whose records {self._standby.name} may have "
                 "processed in another order."
             )
-            yield f"{cause}{evidence} {remedy}", True
+            yield Harm(HarmName.REORDERED_INPUT, f"{cause}{evidence} {remedy}"), True
 
     def _describe_session_remedy(self, table: _RebuiltTableCheckState) -> str:
         remedy = _describe_remedy(table.plan)
@@ -621,7 +626,7 @@ class RebuiltTableChecker:
 
     def _describe_lost_corrections(
         self, table: _RebuiltTableCheckState, *, is_paused: bool
-    ) -> Iterator[tuple[str, bool]]:
+    ) -> Iterator[tuple[Harm, bool]]:
         keys, is_certain = table.corrections, True
         comparison, outcome = table.comparison, table.outcome
         if keys and comparison is not None and table.is_comparable:
@@ -638,7 +643,8 @@ class RebuiltTableChecker:
                 f"Repeat the corrections in {self._standby.name}."
             )
             can_carry = not (self._was_standby_active_before or table.plan.difference)
-            yield f"{text} Alternatively, carry {_CARRY_ADVICE}" if can_carry else text, is_certain
+            text += f" Alternatively, carry {_CARRY_ADVICE}" * can_carry
+            yield Harm(HarmName.LOST_CORRECTIONS, text), is_certain
 
     def _describe_unmatched_callbacks(self, table: _RebuiltTableCheckState) -> str:
         """Describe the timers or ``on_expire`` calls that a cutover would lose or repeat.

@@ -73,7 +73,8 @@ async def find_unfinished_sink_work(runtime: EngineRuntime, version: str) -> Unf
                 findings.undelivered.extend(filter(None, [problem]))
         except (ConfigError, Unreachable) as error:
             findings.unchecked.append(
-                f"its sink {name} cannot be checked ({error}): fix the cause, or add --accept"
+                f"its sink {name} cannot be checked ({error}), so rows that it lacks could be "
+                "lost: fix the cause, and run the command again."
             )
     return findings
 

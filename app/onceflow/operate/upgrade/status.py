@@ -6,8 +6,9 @@ cutover.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import closing
+from math import inf
 from typing import TYPE_CHECKING, NamedTuple
 
 from onceflow.decisions.dataflow import (
@@ -18,11 +19,7 @@ from onceflow.decisions.dataflow import (
     EdgeOrigin,
     describe_processor,
 )
-from onceflow.decisions.deployment.state_changes import (
-    CHANGES_OF_KEYS,
-    compare_state,
-    list_table_versions,
-)
+from onceflow.decisions.harms import Harm, HarmName, list_refusals
 from onceflow.decisions.upgrade.cutover import WindowClosingProgress, window_overlap_ms
 from onceflow.decisions.upgrade.table_manifest import Manifest, ShadowPlan, TableTreatment
 from onceflow.engine.context.upgrade_role_enforcement import (
@@ -37,6 +34,7 @@ from onceflow.engine.runtime.program_checks import describe_standby_copy
 from onceflow.engine.watermarks.window_timing_settings import has_sessions
 from onceflow.errors import DataAtRisk
 from onceflow.ids import PATTERN_SUFFIX, Partition
+from onceflow.observe.diagnostic_kinds import DiagnosticKind
 from onceflow.operate.lag import fetch_last_rescale
 from onceflow.operate.progress_reporting import pluralize
 from onceflow.operate.rescale_aftermath import iter_cutover_blockers
@@ -50,6 +48,7 @@ from onceflow.operate.upgrade.cutover_readiness import (
     pair_input_offsets,
 )
 from onceflow.operate.upgrade.dead_letter_impact import ShadowFailures, count_shadow_failures
+from onceflow.operate.upgrade.moved_keys import find_changed_counts, iter_changed_keys
 from onceflow.operate.upgrade.rebuild_checks import RebuiltTableChecker, RebuiltTableReport
 from onceflow.operate.upgrade.stranded_input import find_stranded_input
 from onceflow.operate.upgrade.version_state_reader import VersionPairReader, VersionSnapshot
@@ -160,18 +159,18 @@ class CutoverRisks(NamedTuple):
     """The ways in which results could be wrong after a blue/green cutover.
 
     Attributes:
-        blockers: The risks that block the cutover, unless the user passes ``--accept``.
+        blockers: The risks that block the cutover, unless the user accepts them by name.
         warnings: The risks that do not block the cutover.
         tables: One report for each table that the standby rebuilds from the input.
     """
 
-    blockers: list[str]
+    blockers: list[Harm]
     warnings: list[str]
     tables: list[RebuiltTableReport]
 
 
-def find_static_cutover_blockers(progress: Progress) -> Iterator[str]:
-    """Yield a message for each obstacle to a cutover that metadata alone reveals.
+def find_static_cutover_blockers(progress: Progress) -> Iterator[Harm]:
+    """Yield each obstacle to a cutover that metadata alone reveals.
 
     No table is read. An example is an agent that is paused in the active version, but would
     start running in the standby.
@@ -180,26 +179,39 @@ def find_static_cutover_blockers(progress: Progress) -> Iterator[str]:
     if not progress.is_rollback:  # The old version has always lacked the new version's tables.
         yield from _describe_possible_renames(progress)
     plan = progress.standby.plan or ShadowPlan()
+    yield from iter_changed_keys(progress.active, progress.standby)
+    if silenced := _list_consumed_topics(progress.standby):
+        yield Harm(
+            HarmName.LOST_OUTPUT,
+            f"Only {standby} reads {', '.join(silenced)}. It has processed records of that input "
+            "in shadow mode, because an event-time table needs them, so they have produced no "
+            f"output. To get it, stop {standby}, take that input out of its code, run 'onceflow "
+            "reset MODULE:APP --execute' for it, and start it again. Add the input after the "
+            "cutover.",
+        )
     if plan.unfed:
-        yield (
+        yield Harm(
+            HarmName.SKIPPED_INPUT,
             f"{standby} sends to {', '.join(sorted(plan.unfed))}, but that was unknown at its "
             "start, so shadow mode has discarded those records. The tables that are computed from "
             "them would be incomplete. List the topic in uses= of the sender, and run 'onceflow "
-            f"reset MODULE:APP --execute' for {standby}."
+            f"reset MODULE:APP --execute' for {standby}.",
         )
     for table, writers in _list_lost_writers(plan, progress.standby.manifest):
         names = ", ".join(map(describe_processor, writers))
-        yield (
+        yield Harm(
+            HarmName.LOST_WRITER,
             f"In {active}, table {table} is written by {names}, but {standby} has rebuilt it "
             "without that writer so far. If the writer still exists, list the table in its uses=, "
             f"and run 'onceflow reset MODULE:APP --execute' for {standby}. Otherwise carry the "
-            "table over."
+            "table over.",
         )
     if progress.cut_sessions:
-        yield (
+        yield Harm(
+            HarmName.UNMATCHED_WINDOWS,
             f"The session windows of {', '.join(progress.cut_sessions)} close earlier in {standby} "
             f"than in {active}. Sessions that are still open in {active} and already closed in "
-            f"{standby} would be lost. Use the same gap and grace in both versions."
+            f"{standby} would be lost. Use the same gap and grace in both versions.",
         )
     names, manifest = (
         map_renamed_tables_and_agents(progress.active.begun, standby, progress.standby.begun),
@@ -208,11 +220,25 @@ def find_static_cutover_blockers(progress: Progress) -> Iterator[str]:
     paused = {names.get(each, each) for each in progress.active.notes.scan(kinds.PAUSED_AGENT)}
     paused -= progress.standby.notes.scan(kinds.PAUSED_AGENT).keys()
     if paused := sorted(paused if manifest is None else paused.intersection(manifest.agents)):
-        yield (
+        yield Harm(
+            HarmName.PAUSED_AGENT,
             f"These agents are paused in {active}, and would run in {standby}: "
             f"{', '.join(paused)}. Resume them with 'onceflow agent resume MODULE:APP AGENT' in "
-            f"{active}."
+            f"{active}.",
         )
+
+
+def _list_consumed_topics(standby: VersionSnapshot) -> list[str]:
+    """Return the topics that only the standby reads, and for which it has discarded output."""
+    consumed = (standby.plan or ShadowPlan()).consumed
+    return sorted(
+        {
+            partition.topic
+            for partition, offset in standby.offsets.items()
+            if partition.topic in consumed
+            and offset > (standby.notes.get(kinds.FIRST_OFFSET, partition) or 0)
+        }
+    )
 
 
 def _list_lost_writers(
@@ -229,18 +255,19 @@ def _list_lost_writers(
             yield table, lost
 
 
-def _describe_possible_renames(progress: Progress) -> Iterator[str]:
+def _describe_possible_renames(progress: Progress) -> Iterator[Harm]:
     active, standby = progress.active, progress.standby
     advice = "If you renamed them, restart the workers of the new version with --renamed NEW=OLD"
     manifest, former, plan = standby.manifest, active.manifest, standby.plan
     carries_state = manifest is not None and manifest.carries_state
     advice += ", after 'onceflow reset MODULE:APP --execute' for it." if carries_state else "."
     if progress.only_active and progress.only_standby:
-        yield (
+        yield Harm(
+            HarmName.LOST_ENTRIES,
             f"Only {active.name} has the windowed tables or timers "
             f"{', '.join(progress.only_active)}, and only {standby.name} has "
             f"{', '.join(progress.only_standby)}. If they were only renamed, some results would be "
-            f"lost or duplicated. {advice}"
+            f"lost or duplicated. {advice}",
         )
     elif carries_state and former is not None and plan is not None:
         # The cutover drains pending topics, so the marks of their finished records are no state.
@@ -258,41 +285,23 @@ def _describe_possible_renames(progress: Progress) -> Iterator[str]:
             if not old.owner and not new.definition.describe_difference(old)
         ]
         if twins:
-            yield (
+            yield Harm(
+                HarmName.LOST_ENTRIES,
                 f"{standby.name} drops tables of {active.name}, and has new tables with the same "
                 f"definition: {', '.join(twins)}. If they were only renamed, their state would be "
-                f"lost. {advice}"
-            )
-
-
-def _iter_repartitioned_tables(active: VersionSnapshot, standby: VersionSnapshot) -> Iterator[str]:
-    """Yield a warning for each carried table whose records now arrive with other keys."""
-    if standby.plan is None or standby.manifest is None or active.manifest is None:
-        return
-    carried = standby.plan.carried
-    new = {
-        carried[e.name].source: e
-        for e in list_table_versions(standby.manifest)
-        if e.name in carried
-    }
-    old = {each.name: each for each in list_table_versions(active.manifest) if each.name in new}
-    for change in compare_state(old, new):
-        if change.kind in CHANGES_OF_KEYS:
-            yield (
-                f"{standby.name} carries {change.subject} over, but {change.detail}. Unless each "
-                "key keeps its partition, agents will not find its entry: add "
-                f"{change.subject} to rebuild=, run 'onceflow reset MODULE:APP --execute' for the "
-                "new version, and start it again."
+                f"lost. {advice}",
             )
 
 
 class CutoverRiskChecker:
     """Runs all checks that precede a blue/green cutover.
 
-    Repeated checks read only new data from Kafka. Close the checker after use.
+    Repeated checks read only new data from Kafka. Close the checker after use. From the monotonic
+    time ``deadline_s`` on, it does not wait for a version to catch up.
     """
 
-    def __init__(self, runtime: EngineRuntime) -> None:
+    def __init__(self, runtime: EngineRuntime, deadline_s: float = inf) -> None:
+        self._deadline_s = deadline_s
         self._runtime = runtime
         self._rebuilds: RebuiltTableChecker | None = None
         self._no_failures_until: Mapping[Partition, int] | None = None
@@ -310,43 +319,37 @@ class CutoverRiskChecker:
         """
         active, standby = progress.active, progress.standby
         risks = CutoverRisks([*find_static_cutover_blockers(progress)], [], [])
-        risks.warnings.extend(_iter_repartitioned_tables(active, standby))
-        is_own = standby.name == self._runtime.app.conf.id  # Only the own suffix is known.
-        if is_own and (copy := describe_standby_copy(standby.name, active.name)):
-            risks.warnings.append("{}. Fix: {}.".format(*copy))
-        if not is_paused:  # Watermarks only rise, so the check before the pause still holds.
-            clients = self._runtime.clients
-            rescale = await fetch_last_rescale(clients.config, clients.admin, active.name)
-            risks.blockers.extend(iter_cutover_blockers(rescale, active.committed))
-        if not (is_paused or progress.is_rollback):
-            for message, is_certain in await find_stranded_input(self._runtime.clients, standby):
-                (risks.blockers if is_certain else risks.warnings).append(message)
-        count, uncertain = await self._count_shadow_failures(standby.name)
-        if uncertain:
-            risks.warnings.append(
-                f"{standby.name} has dead-lettered {pluralize(uncertain, 'record')} whose topic "
-                "was deleted or recreated after the replay. Its state lacks such a record unless "
-                "it processed the copy before that. Check the affected keys, which the "
-                "dead-letter queue shows."
-            )
-        if count:
-            # Failures from before the old version's own cutover look the same as new ones.
-            may_be_old = progress.is_rollback and bool(standby.begun.after)
-            (risks.warnings if may_be_old else risks.blockers).append(
-                f"{standby.name} has dead-lettered (given up on) {count:,} "
-                f"{'record' if count == 1 else 'records'} that its state lacks. Inspect the "
-                "dead-letter records with 'onceflow dlq list MODULE:APP', fix the cause, and send "
-                "them back with 'onceflow dlq replay MODULE:APP --all --execute'."
-            )
+        if not is_paused:  # Their results cannot get worse during the pause.
+            risks.blockers.extend(await self._find_lasting_blockers(progress))
+        failures = await self._count_shadow_failures(standby.name)
         plan = standby.plan
         if plan is not None and plan.computed:
             if self._rebuilds is None:
-                self._rebuilds = RebuiltTableChecker(self._runtime, active, standby)
+                self._rebuilds = RebuiltTableChecker(
+                    self._runtime, active, standby, self._deadline_s
+                )
             risks.tables.extend(await self._rebuilds.refresh(active, standby, is_paused=is_paused))
         for table in risks.tables:
             risks.blockers.extend(table.blockers)
             risks.warnings.extend(table.warnings)
+        _add_shadow_failures(risks, standby.name, failures, is_paused=is_paused)
         return risks
+
+    async def _find_lasting_blockers(self, progress: Progress) -> list[Harm]:
+        runtime, active, standby = self._runtime, progress.active, progress.standby
+        clients = runtime.clients
+        rescale = await fetch_last_rescale(clients.config, clients.admin, active.name)
+        texts = iter_cutover_blockers(rescale, active.committed)
+        harms = [Harm(HarmName.UNMATCHED_WINDOWS, each) for each in texts]
+        if not progress.is_rollback:
+            harms += await find_stranded_input(clients, standby)
+        if standby.name != runtime.app.conf.id:  # Only the own suffix and code are known.
+            return harms
+        # Ignoring the diagnostic states that the output is meant to move.
+        is_wanted = runtime.context.diagnostics.is_wanted(DiagnosticKind.COPY_IS_STANDBY, "")
+        if is_wanted and (copy := describe_standby_copy(standby.name, active.name)):
+            harms.append(Harm(HarmName.MOVED_OUTPUT, "{}. Fix: {}.".format(*copy)))
+        return harms + await find_changed_counts(runtime, standby)
 
     async def _count_shadow_failures(self, standby: str) -> ShadowFailures:
         """Count the records that failed in the standby version of a blue/green upgrade.
@@ -367,23 +370,44 @@ class CutoverRiskChecker:
         return counts
 
 
-def check_no_blockers(active: str, blockers: Iterable[str]) -> None:
-    """Reject a cutover if anything blocks it.
+def _add_shadow_failures(
+    risks: CutoverRisks, standby: str, failures: ShadowFailures, *, is_paused: bool
+) -> None:
+    if failures.missing:
+        text = (
+            f"{standby} has dead-lettered (given up on) {pluralize(failures.missing, 'record')} "
+            "that its state lacks. Inspect the dead-letter records with 'onceflow dlq list "
+            "MODULE:APP', fix the cause, and send them back with 'onceflow dlq replay MODULE:APP "
+            "--all --execute'."
+        )
+        risks.blockers.append(Harm(HarmName.LOST_DEAD_LETTERS, text))
+    if not failures.uncertain:
+        return
+    cause = (
+        f"{standby} has dead-lettered {pluralize(failures.uncertain, 'record')} whose topic was "
+        "deleted or recreated after the replay."
+    )
+    if any(each.differing or (is_paused and not each.compared) for each in risks.tables):
+        text = (
+            f"{cause} Its state lacks such a record unless it processed the copy before that. "
+            "Check the affected keys, which the dead-letter queue shows."
+        )
+        risks.blockers.append(Harm(HarmName.LOST_DEAD_LETTERS, text))
+    else:
+        risks.warnings.append(f"{cause} That blocks the cutover if its tables differ.")
+
+
+def check_no_blockers(active: str, blockers: Iterable[Harm], accepted: Collection[str]) -> None:
+    """Reject a cutover if it would cause a harm whose name the user has not accepted.
 
     Raises:
-        DataAtRisk: there are blockers. The message lists all of them, and the exit code is 4.
+        DataAtRisk: there are such harms. The message lists all of them, and the exit code is 4.
     """
-    if text := "\n".join(blockers):
+    if text := "\n".join(list_refusals(blockers, accepted)):
         raise DataAtRisk(
-            f"{text}\nNothing was changed: {active} is still active. To proceed anyway, add "
-            "--accept. See 'onceflow docs blue-green'."
+            f"{text}\nNothing was changed: {active} is still active. See 'onceflow docs "
+            "blue-green'."
         )
-
-
-def report_accepted_blockers(blockers: Iterable[str], report: Callable[[str], None]) -> None:
-    """Report the blockers that ``--accept`` overrides."""
-    for each in blockers:
-        report(f"Accepted: {each}")
 
 
 class TableUpgradeStatus(NamedTuple):

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from onceflow.decisions.dataflow import AGENT, Access
+from onceflow.decisions.harms import Harm, HarmName
 from onceflow.engine.metadata.store import NO_METADATA
 from onceflow.engine.runtime.topology_description import may_be_internal_topic
 from onceflow.engine.runtime.unread_records import count_unread_records
@@ -18,27 +18,15 @@ if TYPE_CHECKING:
     from onceflow.operate.upgrade.version_state_reader import VersionSnapshot
 
 
-async def find_stranded_input(
-    clients: KafkaClients, standby: VersionSnapshot
-) -> list[tuple[str, bool]]:
-    """Return a message for each such topic, and whether a rebuilt table certainly lacks records.
-
-    That is certain if the topic belongs to an agent that writes such a table. Any other reader may
-    have been removed on purpose.
-    """
+async def find_stranded_input(clients: KafkaClients, standby: VersionSnapshot) -> list[Harm]:
+    """Return a harm for each such topic."""
     plan, manifest, own = standby.plan, standby.manifest, f"{standby.name}-"
     if plan is None or manifest is None or not plan.computed:
         return []
     topics = {each for each in standby.former_topics if may_be_internal_topic(each, own)}
-    writers = {
-        each.edge.processor
-        for each in manifest.edges
-        if each.edge.access is Access.WRITES and each.edge.target in plan.computed
-    }
-    prefixes = tuple(f"{own}{name}-" for name in manifest.agents if AGENT + name in writers)
     unread = await count_unread_records(clients, NO_METADATA, topics)
     return [
-        (_describe(standby.name, topic, count), topic.startswith(prefixes))
+        Harm(HarmName.SKIPPED_INPUT, _describe(standby.name, topic, count))
         for topic, count in sorted(unread.items())
     ]
 

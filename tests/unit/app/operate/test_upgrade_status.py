@@ -95,7 +95,7 @@ def compared(active, standby):
 
 
 def risks(active, standby):
-    return "\n".join(find_static_cutover_blockers(compared(active, standby)))
+    return "\n".join(e.text for e in find_static_cutover_blockers(compared(active, standby)))
 
 
 def windows(name, step_ms=1_000):
@@ -135,7 +135,8 @@ def test_a_dropped_and_a_new_table_of_one_definition_block_a_cutover(kind, is_re
 def test_sessions_that_close_earlier_block_a_cutover():
     found = compared(old(), new())._replace(cut_sessions=("visits",))
     with pytest.raises(DataAtRisk, match=r"(?s)visits close earlier in shop-v2.*--accept"):
-        check_no_blockers("shop", find_static_cutover_blockers(found))
+        check_no_blockers("shop", find_static_cutover_blockers(found), ["lost_input"])
+    check_no_blockers("shop", find_static_cutover_blockers(found), ["unmatched_windows"])
 
 
 def test_an_agent_that_is_paused_only_in_the_active_version_blocks_a_cutover():

@@ -1,0 +1,110 @@
+"""Decides from an agent's source whether a carried table can affect what it does in shadow mode.
+
+Shadow mode discards output and the writes to carried tables. A value that flows only into those is
+harmless. Any code that this module does not understand counts as a dependency.
+"""
+
+from __future__ import annotations
+
+import ast
+import inspect
+import textwrap
+from collections.abc import Collection
+from typing import Any, Final
+
+from onceflow.engine.topology.agent_inspection import unwrap_table
+from onceflow.engine.topology.code_hints import find_reachable_objects
+
+_PURE_FUNCTIONS: Final = frozenset({"abs", "float", "int", "len", "max", "min", "round", "str"})
+
+
+def may_depend_on(agent: Any, table: str, carried: Collection[str], *, is_sender: bool) -> bool:
+    """Return False if the agent uses ``table`` only where shadow mode discards the result.
+
+    ``is_sender`` means that the agent's output feeds a computed table, and so is not discarded.
+    """
+    try:
+        tree = ast.parse(textwrap.dedent(inspect.getsource(agent.fun)))
+        variables = inspect.getclosurevars(agent.fun)
+    except OSError, SyntaxError, TypeError, ValueError:
+        return True
+    values = {**variables.globals, **variables.nonlocals}
+    tables = agent.app.tables
+    names = {
+        name: each
+        for name, value in values.items()
+        for each in carried
+        if unwrap_table(value) is tables.get(each, tree)
+    }
+    functions = [each for each in values.values() if inspect.isfunction(each)]
+    reached = (each for function in functions for each in find_reachable_objects(function, ()))
+    if table not in names.values() or any(unwrap_table(e) is tables[table] for e in reached):
+        return True
+    flow = _NameFlow(names, inspect.unwrap(agent.fun).__code__.co_varnames, is_sender=is_sender)
+    return table in map(names.get, flow.find_effective_names(tree))
+
+
+class _NameFlow:
+    """Follows values through the local variables of a function, in any order of its statements."""
+
+    def __init__(
+        self, carried: Collection[str], local: Collection[str], *, is_sender: bool
+    ) -> None:
+        self._carried = carried
+        self._local = local
+        self._is_sender = is_sender
+        self._effective: set[str] = set()
+        self._sources: dict[str, set[str]] = {}
+
+    def find_effective_names(self, tree: ast.AST) -> set[str]:
+        """Return the names whose values can reach anything that shadow mode keeps."""
+        self._visit(tree)
+        while added := {n for e in self._effective for n in self._sources.pop(e, ())}:
+            self._effective |= added
+        return self._effective
+
+    def _visit(self, node: ast.AST) -> None:
+        match node:
+            case ast.stmt() if self._is_discarded(node):
+                return
+            case ast.Assign([ast.Name(name)], value) if name in self._local and self._is_pure(
+                value
+            ):
+                used = {each.id for each in ast.walk(value) if isinstance(each, ast.Name)}
+                self._sources.setdefault(name, set()).update(used)
+            case ast.Name(name):
+                self._effective.add(name)
+            case _:
+                for child in ast.iter_child_nodes(node):
+                    self._visit(child)
+
+    def _is_discarded(self, node: ast.stmt) -> bool:
+        match node:
+            case ast.Expr(ast.Yield() | ast.Await(ast.Call(ast.Attribute(attr="send")))):
+                return not self._is_sender
+            case ast.AugAssign(target) | ast.Assign([target]) | ast.Delete([target]):
+                return not isinstance(target, ast.Name) and self._is_carried(target)
+            case ast.Expr(ast.Call(function)):
+                return self._is_carried(function)
+            case ast.If(test, body, orelse):
+                return self._is_pure(test) and all(map(self._is_discarded, [*body, *orelse]))
+            case _:
+                return False
+
+    def _is_carried(self, node: ast.expr) -> bool:
+        """Return whether an expression is a carried table, or an entry or member of one."""
+        while isinstance(node, ast.Subscript | ast.Attribute):
+            node = node.value
+        return isinstance(node, ast.Name) and node.id in self._carried
+
+    def _is_pure(self, node: ast.expr) -> bool:
+        return not any(map(self._has_effect, ast.walk(node)))
+
+    def _has_effect(self, node: ast.AST) -> bool:
+        match node:
+            case ast.Call(ast.Name(name)):
+                return name not in _PURE_FUNCTIONS
+            case ast.Call(function):
+                return not self._is_carried(function)
+            case _:
+                return isinstance(node, ast.Await | ast.Yield | ast.NamedExpr)
