@@ -13,6 +13,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture.junkdrawer import gc_cumulative_time
 
+from harness.driver.intents import CHANGED_STATE
 from harness.programs.prerequisites import search_path
 from harness.sampling import SAMPLE_EXAMPLES
 from onceflow.ecs_task import ENDPOINT_VARIABLES
@@ -66,6 +67,12 @@ def pytest_collection_finish():
     gc.freeze()
     gc.set_threshold(*GC_THRESHOLDS)
     gc.enable()
+
+
+@pytest.fixture
+def accepted_changes(monkeypatch):
+    """Let changed code start, to test the checks of the stored entries themselves."""
+    monkeypatch.setenv("ONCEFLOW_IGNORE_DIAGNOSTICS", ",".join(CHANGED_STATE))
 
 
 @pytest.fixture(autouse=True)

@@ -17,7 +17,7 @@ class Tally:
 
     def add(self, design: Design, outcome: Outcome) -> None:
         for kind in design.kinds:
-            self._counts[kind]["seeds"] += 1
+            self._counts[kind].update(seeds=1, refused=outcome.paths.get("careless.refused", 0))
         for kind in design.tried_kinds:
             self._counts[kind].update(outcome.paths, trials=1)
 
@@ -38,7 +38,7 @@ class Tally:
             causes = f" ({', '.join(sorted(failures))})" if failures else ""
             lines.append(
                 f"{kind:<34} {counts['seeds']:>5}  {planned:<26} "
-                f"{counts['careless.refused']:>7}  "
+                f"{counts['refused']:>7}  "
                 f"{sum(failures.values())} of {counts['trials']}{causes}"
             )
         return "\n".join(lines)

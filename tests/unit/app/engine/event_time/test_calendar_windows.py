@@ -361,6 +361,7 @@ def test_a_rescale_keeps_the_boundaries_of_all_partitions():
     }
 
 
+@pytest.mark.usefixtures("accepted_changes")
 async def test_an_aggregate_rejects_the_state_of_another_zone(tmp_path, monkeypatch):
     turns = ("Asia/Tokyo", [(1, "01T12:00")]), ("Asia/Seoul", [])
     with pytest.raises(WorkerFailed, match="it has windows of 1 day in Asia/Tokyo"):

@@ -177,6 +177,7 @@ def test_invalid_arguments_and_other_times_are_rejected():
         table.session(5, merge=operator.add).relative_to_now()
 
 
+@pytest.mark.usefixtures("accepted_changes")
 async def test_a_table_that_stored_sessions_cannot_switch_to_other_windows(tmp_path):
     async with TopologyDriver(make_app(count), tmp_path) as first:
         await clicked(first, 1000.0)

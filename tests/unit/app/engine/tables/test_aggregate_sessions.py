@@ -119,6 +119,7 @@ async def driver_end(driver):
     await driver.advance(100)
 
 
+@pytest.mark.usefixtures("accepted_changes")
 async def test_sessions_and_windows_do_not_read_each_other(tmp_path):
     async with TopologyDriver(make_app(), tmp_path) as first:
         await clicked(first, 1000.0)
@@ -182,6 +183,7 @@ async def test_a_topic_with_another_number_of_partitions_is_rejected(tmp_path):
 
 
 @pytest.mark.parametrize("aggregates", [("count",), ("min",)])
+@pytest.mark.usefixtures("accepted_changes")
 async def test_sessions_of_other_aggregates_are_rejected(tmp_path, aggregates):
     """Their rows may have the same length."""
     async with TopologyDriver(make_app(), tmp_path) as first:

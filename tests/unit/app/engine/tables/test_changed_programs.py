@@ -11,11 +11,7 @@ import onceflow
 from harness.driver.intents import CHANGED_STATE, CHOSEN_PARTITIONS
 from onceflow.testing import TopologyDriver, WorkerFailed
 
-
-@pytest.fixture(autouse=True)
-def _accept_changes(monkeypatch):
-    """These checks of the entries themselves protect a deployment whose changes are accepted."""
-    monkeypatch.setenv("ONCEFLOW_IGNORE_DIAGNOSTICS", ",".join(CHANGED_STATE))
+pytestmark = pytest.mark.usefixtures("accepted_changes")
 
 
 async def tell(key, count):

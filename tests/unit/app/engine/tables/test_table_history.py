@@ -114,6 +114,7 @@ async def test_a_longer_history_does_not_know_what_a_shorter_one_has_deleted(tmp
         assert json.loads(letter.value)["at"] == 1000
 
 
+@pytest.mark.usefixtures("accepted_changes")
 async def test_other_tables_and_histories_do_not_read_each_other(tmp_path):
     def plain():
         app = onceflow.App("shop", topic_partitions=1)
