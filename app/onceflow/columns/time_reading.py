@@ -88,6 +88,7 @@ class TimeOptions:
     def __init__(
         self, unit: PerColumn = None, zone: PerColumn = None, pattern: PerColumn = None
     ) -> None:
+        self.arguments = {"time_unit": unit, "time_zone": zone, "time_format": pattern}
         self._units = _to_settings("time_unit", unit)
         self._zones = {n: load_time_zone(e) for n, e in _to_settings("time_zone", zone).items()}
         self._patterns = _to_settings("time_format", pattern)

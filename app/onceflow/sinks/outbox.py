@@ -28,6 +28,7 @@ from collections.abc import Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, replace
 from enum import StrEnum
+from types import MappingProxyType
 from typing import NamedTuple, Self
 
 from onceflow.decisions.outbox_progress import Progress
@@ -227,6 +228,8 @@ class OutboxSink(ABC):
     name: str
     label: str = ""
     system: str = ""
+    _row_options: Mapping[str, object] = MappingProxyType({})
+    """The arguments of a built-in sink that decide what it writes. A deployment shows changes."""
     where: str
     on_error: OnRefused
     batch_policy: BatchPolicy | None = None

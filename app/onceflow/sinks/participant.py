@@ -28,9 +28,10 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from base64 import urlsafe_b64encode
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
+from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
 from onceflow.ids import BranchId, CommitEpoch, Incarnation
@@ -148,6 +149,8 @@ class Participant(ABC):
     name: str
     label: str = ""
     system: str = ""
+    _row_options: Mapping[str, object] = MappingProxyType({})
+    """The arguments of a built-in sink that decide what it writes. A deployment shows changes."""
 
     @abstractmethod
     def encode(self, value: object) -> EncodedRows:

@@ -426,6 +426,7 @@ class SQLite(SqlOutbox):
             name=name,
             on_error=on_error,
         )
+        self._row_options = {"key": self._key, **self._times.arguments}
         self.where = f"{path} on {env.hostname()} (not accessible to workers on other hosts)"
         self._path = Path(path)
         self.system = f"SQLite {self._path.name}"

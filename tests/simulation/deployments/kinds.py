@@ -6,7 +6,7 @@ from dataclasses import dataclass, replace
 from random import Random
 from typing import NamedTuple
 
-from simulation.deployments.program import COUNTERS, LIBRARIES, Part
+from simulation.deployments.program import COUNTERS, LIBRARIES, SHIFTS_S, Part
 
 METHODS = ROLLING, STOP, DRAIN, REBUILD = (
     "rolling_restart",
@@ -43,6 +43,8 @@ ABSENT, PRESENT = {"is_present": False}, {"is_present": True}
 RENAMED_AGENT, RENAMED_TABLE = {"agent": "post"}, {"table": "renamed"}
 GROUPED = {"grouping": GROUPINGS, "has_key_order": False}
 KEY_ORDER = {"has_key_order": True, "grouping": "", "state": ""}
+OWN = {**DIRECT, "source": "own"}
+TIMED, SHIFTED = ("tumbling", "aggregate"), tuple(f'"{each}"' for each in SHIFTS_S)
 
 KINDS = {
     "logic changed": Kind(ROLLING, {"state": ("", "join", *COUNTERS)}, {"fee": 2}),
@@ -68,6 +70,11 @@ KINDS = {
     "class renamed": Kind(ROLLING, OBJECTS, {"class_name": "Wallet"}),
     "union member renamed": Kind(ROLLING, UNION, {"class_name": "Wallet"}),
     "value_type added": Kind(ROLLING, DICTS | {"library": NOT_FAUST}, {"value_type": "class"}),
+    "error policy changed": Kind(ROLLING, {}, {"on_error": "stop"}),
+    "event time changed, no windows": Kind(ROLLING, OWN | {"state": COUNTERS}, {"time": SHIFTED}),
+    "event time spelt differently": Kind(
+        ROLLING, OWN | {"state": TIMED, "time": '"at_s"'}, {"time": 'lambda each: each["at_s"]'}
+    ),
     "input added": Kind(STOP, ABSENT | PLAIN | {"source": "own", "state": ""}, PRESENT),
     "input removed": Kind(STOP, PLAIN | {"source": "own", "state": ""}, ABSENT),
     "group_by() added, no table": Kind(STOP, DIRECT | {"state": ""}, {"grouping": GROUPINGS}),
@@ -126,6 +133,16 @@ KINDS = {
     ),
     "field retyped": Kind(REBUILD, OBJECTS, {"counter": "list"}),
     "field added without a default": Kind(REBUILD, OBJECTS, {"points": "required"}),
+    "event time changed": Kind(
+        REBUILD, OWN | {"state": TIMED, "time": SHIFTED}, {"time": '"at_s"'}
+    ),
+    "select= removed": Kind(
+        REBUILD, OWN | {"state": COUNTERS, "is_selective": True}, {"is_selective": False}
+    ),
+    "key of deduplicate() changed": Kind(
+        REBUILD, OWN | {"state": ("", "count"), "unique": "id"}, {"unique": "cents"}
+    ),
+    "key index added": Kind(REBUILD, DIRECT | {"state": "indexed"}, {"has_key_index": True}),
 }
 
 _FREE_FEATURES = {

@@ -92,7 +92,9 @@ def _check_records(old: Part, new: Part, seen: Observation) -> Problems:
     stored = [each["id"] for each in results if codes[each["code"]].sink]
     rows = seen.rows[old.name]
     yield from _check_once(f"rows of {old.name}", rows, [e for e in stored if e < seen.due])
-    if old.state in COUNTERS:
+    if old.is_selective:
+        yield from _check_selected_counts(old, new, seen)
+    elif old.state in {*COUNTERS, "indexed"}:
         yield from _check_counts(old.name, "count", results, seen)
         # The manual says that a new object lacks the fields that its class does not declare.
         if not old.is_replaced:
@@ -102,6 +104,9 @@ def _check_records(old: Part, new: Part, seen: Observation) -> Problems:
 def _list_due_records(old: Part, new: Part, seen: Observation) -> set[int]:
     """Return the records that need a result: those that code with this part has accepted."""
     due = {*range(seen.due)}
+    if old.is_selective:
+        of_new_code = {*range(seen.deployed, 0 if new.is_selective else seen.due)}
+        due &= of_new_code.union(each.id for each in seen.payments if _is_read(old, each))
     if old.is_present and new.is_present:
         return due
     if old.source == "own":
@@ -131,6 +136,19 @@ def _check_counts(name: str, field: str, results: list[dict], seen: Observation)
             yield "state does not continue", f"{name}: (id, {field}) of {account} are {found}"
 
 
+def _is_read(part: Part, payment: Payment) -> bool:
+    return not part.is_selective or int(payment.at_s) % 2 == 0
+
+
+def _check_selected_counts(old: Part, new: Part, seen: Observation) -> Problems:
+    """A count is that of all records that the code which reports it would have selected."""
+    for each in seen.results[old.name] if old.state in COUNTERS else ():
+        part, account = old if each["code"] == "old" else new, seen.payments[each["id"]].account
+        earlier = [e for e in seen.payments[: each["id"] + 1] if e.account == account]
+        if each["count"] != sum(_is_read(part, e) for e in earlier):
+            yield "state does not continue", f"{old.name}: {each}"
+
+
 def _check_windows(old: Part, new: Part, seen: Observation) -> Problems:
     """Each window has the sum of all its records, and each record is in its windows."""
     windows, covered = Counter(), []
@@ -139,7 +157,8 @@ def _check_windows(old: Part, new: Part, seen: Observation) -> Problems:
             spans = [each["window"]]
         else:  # An aggregate reports only the start of a window.
             spans = [(each["start"], each["start"] + part.size_s) for part in (old, new)]
-        for start, end in spans:
+        shifts_s = sorted({old.shift_s, new.shift_s})
+        for start, end in [(a - shift_s, b - shift_s) for a, b in spans for shift_s in shifts_s]:
             inside = [e for e in seen.payments if each["key"] in e[1:4] and start <= e.at_s < end]
             if sum(e.cents for e in inside) == each["sum"]:
                 windows[each["key"], start, end] += 1

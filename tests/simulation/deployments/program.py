@@ -14,6 +14,9 @@ COUNTERS = ("count", "set", "object")
 
 WINDOWS = ("tumbling", "hopping", "session", "aggregate")
 
+SHIFTS_S = {"east_s": 8, "west_s": -8}
+"""The fields that have a record's time in other zones, with their offsets."""
+
 _HEADER = """\
 import dataclasses, operator
 import attrs, faust, msgspec, pydantic
@@ -21,8 +24,11 @@ import onceflow
 
 app = onceflow.App("shop", **SETTINGS)
 
-def topic(name, key_type=str):
-    return app.topic(name, key_type=key_type, value_serializer="json")
+def topic(name, key_type=str, **options):
+    return app.topic(name, key_type=key_type, value_serializer="json", **options)
+
+def is_even(key, headers):
+    return int(headers["second"]) % 2 == 0
 
 payments, handled = topic("payments"), topic("handled")
 """
@@ -54,10 +60,14 @@ class Part:
 
     Attributes:
         source: "payments", which all parts share, or "own" for the topic ``<name>-input``.
+        time: The source code of the ``time=`` of its own topic, if it has one.
+        is_selective: Whether it reads only the records of even seconds from its own topic.
+        unique: The field by which it deduplicates its own topic, which then has duplicates.
         pinned_agent: The agent's former function, if ``name=`` keeps that name.
         grouping: "app" for ``app.group_by()``, "stream" for ``stream.group_by()``, or "".
         partitions: The partition count of the repartition topic and the table.
-        state: One of `COUNTERS` or `WINDOWS`, "timers", "join", or "".
+        state: One of `COUNTERS` or `WINDOWS`, "timers", "join", "indexed" for a window with an
+            entry per record, or "".
         counter: How the class of the values declares its count: "seen" is an integer, "list"
             is another type, "total" is another name, and "alias" has both names.
         points: Whether the class has a second field: "default", "required" or "".
@@ -70,6 +80,10 @@ class Part:
     is_present: bool = True
     source: str = "payments"
     key_type: str = "str"
+    time: str = ""
+    is_selective: bool = False
+    unique: str = ""
+    on_error: str = ""
     agent: str = "book"
     pinned_agent: str = ""
     fee: int = 1
@@ -84,6 +98,7 @@ class Part:
     step_s: int = 1
     gap_s: float = 0.5
     closing: str = "grace=1"
+    has_key_index: bool = False
     timer_s: int = 3
     clock: str = "event"
     library: str = "dataclass"
@@ -101,6 +116,10 @@ class Part:
         return "payments" if self.source == "payments" else f"{self.name}-input"
 
     @property
+    def shift_s(self) -> int:
+        return SHIFTS_S.get(self.time.strip('"'), 0)
+
+    @property
     def is_valid(self) -> bool:
         """Whether onceflow supports this combination of features, and the oracle can judge it."""
         return not (
@@ -111,6 +130,8 @@ class Part:
             or (self.counter == "alias" and self.library not in _ALIASES)
             or (self.has_premium and (self.counter != "seen" or self.points))
             or (self.key_type != "str" and self.grouping)
+            or ((self.time or self.is_selective or self.unique) and self.source != "own")
+            or (self.unique and (self.is_selective or self.key_type != "str"))
         )
 
 
@@ -131,7 +152,10 @@ def write_program(parts: list[Part], code: str) -> str:
 
 def _write_part(part: Part, code: str) -> str:
     """Return the part's source. In the templates, ``$`` stands for the name of the part."""
-    source = "payments" if part.source == "payments" else f'topic("$-input", {part.key_type})'
+    reading = f", time={part.time}" * bool(part.time) + ", select=is_even" * part.is_selective
+    source = f'topic("$-input", {part.key_type}{reading})' if part.source == "own" else "payments"
+    if part.unique:
+        source = f'app.deduplicate({source}, "{part.unique}", name="$", within=600, scope="key")'
     grouping = f'"{part.group_key}", name="$-{part.group_name}", partitions={part.partitions}'
     stream = f"stream.group_by({grouping})" if part.grouping == "stream" else "stream"
     if part.grouping == "app":
@@ -140,6 +164,7 @@ def _write_part(part: Part, code: str) -> str:
         source = f'app.join(payments, receipts, within=(0, 1.5), grace=1, name="$-{part.table}")'
     options = [
         f'name="shop.$_{part.pinned_agent}"' * bool(part.pinned_agent),
+        f'on_error="{part.on_error}"' * bool(part.on_error),
         'concurrency=2, in_order="key"' * part.has_key_order,
         f'sink=[DATABASES["$"].sink("{part.sink}", "$_{part.sink_name}")]' * bool(part.sink),
     ]
@@ -165,6 +190,10 @@ def _write_state(part: Part) -> list[str]:
         return _write_class(part, table)
     return {
         "count": [f"{table}, default=int)"],
+        "indexed": [
+            f"{table}, default=int, per_partition=True)",
+            f"$_table = $_table.tumbling(10**9, key_index={part.has_key_index})",
+        ],
         "set": [f"$_table = app.SetTable({name}, partitions={part.partitions})"],
         "tumbling": [*closes, f"{windows}.tumbling({part.size_s}, {part.closing})"],
         "hopping": [*closes, f"{windows}.hopping({part.size_s}, {part.step_s}, {part.closing})"],
@@ -211,7 +240,7 @@ def _write_loop(part: Part, stream: str, code: str) -> list[str]:
     if part.state == "aggregate":
         return ["async for batch in stream.batches():", "    $_table.update(batch)"]
     body = ['await SERVICE.call("$")', *_write_update(part)]
-    if part.state in {"", "join", *COUNTERS}:
+    if part.state in {"", "join", "indexed", *COUNTERS}:
         body += [
             f'result |= {{"id": record["id"], "code": "{code}", "fee": {part.fee}}}',
             "await $_results.send(value=result)",
@@ -226,10 +255,16 @@ def _write_update(part: Part) -> list[str]:
         return ['$_table[key] += record["cents"]']
     if part.state == "object":
         return _write_object_update(part)
+    listed = "sum(each.startswith(f'{key} ') for each in $_table.keys())"
     due = f"faust.current_event().timestamp + {part.timer_s}"
     return {
         "": ["result = {}"],
         "count": ["$_table[key] += 1", 'result = {"count": $_table[key]}'],
+        "indexed": [
+            "$_table[key] += 1",
+            "$_table[f\"{key} {record['id']}\"] += 1",
+            f'result = {{"count": {listed if part.has_key_index else "$_table[key].value()"}}}',
+        ],
         "set": ['$_table[key].add(record["id"])', 'result = {"count": len($_table[key])}'],
         "timers": [f'$_table.set(f"{{key}} {{record[\'id\']}}", at={due}, value=record["id"])'],
         "join": ['if record["id"] != receipt["id"]:', "    continue", "result = {}"],

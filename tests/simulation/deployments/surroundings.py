@@ -8,6 +8,7 @@ import sys
 from contextlib import chdir
 from functools import partial
 from itertools import count
+from operator import attrgetter
 from types import ModuleType
 
 from harness.commands.command_line import run_command
@@ -20,7 +21,7 @@ from simulation.advice.shop import CONFIG
 from simulation.deployments.classes import ClassesByProcess
 from simulation.deployments.kinds import Design, loses_sink, needs_rescale
 from simulation.deployments.oracle import Observation, Payment
-from simulation.deployments.program import WINDOWS, has_join, write_program
+from simulation.deployments.program import SHIFTS_S, WINDOWS, has_join, write_program
 from simulation.operations.coordinator import ADDRESS, MemoryCoordinator
 
 APP = "shop:app"
@@ -35,6 +36,7 @@ _RARE_KEYS = [(f"{n}", f"c{n}", f"r{n}") for n in range(100, 120)]
 SLOW_CALL_S = 0.8
 """Each of two partitions gets a record every 0.5 s, so an agent with such calls falls behind."""
 
+_DUPLICATE_LAG_S = 4
 _UNREACHABLE = 3
 REFUSALS = 2, 4
 
@@ -175,11 +177,20 @@ class Site:
             for each in self.payments[first:]:
                 for name in self._inputs:
                     self._send(name, each, second)
+            for part in filter(attrgetter("unique"), self.design.old):
+                for each in self.payments[:first][-_DUPLICATE_LAG_S * len(KEYS) :][: len(KEYS)]:
+                    self._send(part.input, each, second)
             unreceipted = self.payments[first:] if has_join(self.design.old) else []
 
     def _send(self, topic: str, payment: Payment, second: int) -> None:
-        value = json.dumps(payment._asdict()).encode()
-        self.kafka.append(topic, payment.account.encode(), value, timestamp_ms=second * 1000 + 300)
+        times = {name: payment.at_s + shift_s for name, shift_s in SHIFTS_S.items()}
+        self.kafka.append(
+            topic,
+            payment.account.encode(),
+            json.dumps(payment._asdict() | times).encode(),
+            timestamp_ms=second * 1000 + 300,
+            headers=[("second", b"%d" % second)],
+        )
 
     def observe(self, *, settled: int, deployed: int, due: int) -> Observation:
         handled = [json.loads(each.value) for each in self.kafka.records("handled")]

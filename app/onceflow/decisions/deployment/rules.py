@@ -48,6 +48,8 @@ class ChangeKind(StrEnum):
     FIELD_REMOVED = auto()
     RECORDS_ABANDONED = auto()
     SINK_COLUMN_ADDED = auto()
+    OPTION_CHANGED = auto()
+    FUNCTION_CHANGED = auto()
 
     TOPIC_ADDED = auto()
     INPUT_REMOVED = auto()
@@ -71,6 +73,10 @@ class ChangeKind(StrEnum):
     FIELD_RENAMED = auto()
     REQUIRED_FIELD_ADDED = auto()
     CLASS_REMOVED = auto()
+    EVENT_TIME_CHANGED = auto()
+    SELECTION_CHANGED = auto()
+    RECORD_ID_CHANGED = auto()
+    KEY_INDEX_ADDED = auto()
 
 
 class Rule(NamedTuple):
@@ -176,6 +182,16 @@ RULES: Final[Mapping[ChangeKind, Rule]] = {
         Method.ROLLING_RESTART,
         "Add a column that is optional or has a default to the create_table= of a sink",
         "New workers do not start until the table has it. Old workers can go on writing.",
+    ),
+    ChangeKind.OPTION_CHANGED: Rule(
+        Method.ROLLING_RESTART,
+        "Change another argument that decides results, such as on_error=, late=, or default=",
+        "It applies to the records that the new code processes. Earlier results stay as they are.",
+    ),
+    ChangeKind.FUNCTION_CHANGED: Rule(
+        Method.ROLLING_RESTART,
+        "Edit an agent, a callback, a function such as select=, or one that it calls by name",
+        "The stored state is kept. If the function gives it another meaning, rebuild its tables.",
     ),
     ChangeKind.TOPIC_ADDED: Rule(
         Method.STOP_AND_START, "Add an input topic, a group_by() or a join", _SPLIT
@@ -297,6 +313,34 @@ RULES: Final[Mapping[ChangeKind, Rule]] = {
         "or move their Faust model without declaring one as the value_type",
         "A worker that lacks the class exits with code 2, or fails the record, when it reads such "
         "an entry. A Faust model can keep its former name with namespace=.",
+        _UNSAFE,
+    ),
+    ChangeKind.EVENT_TIME_CHANGED: Rule(
+        Method.REBUILD,
+        "Change time=, time_unit=, time_zone= or relative_to() for windows, timers, a join, a TTL, "
+        "a history, a deduplicate(), or a table whose repartitioned records are sorted",
+        "Unless every record keeps its time, event time would jump: records would be late or out "
+        "of order, or the stored entries would be due at once.",
+        _UNSAFE,
+    ),
+    ChangeKind.SELECTION_CHANGED: Rule(
+        Method.REBUILD,
+        "Add or remove a select= before a table, or bind other constants to its function",
+        "Unless both versions select the same of the earlier records, the table would mix two "
+        "selections.",
+        _UNSAFE,
+    ),
+    ChangeKind.RECORD_ID_CHANGED: Rule(
+        Method.REBUILD,
+        "Change the key or the scope of a deduplicate(), or the field that a join's by= returns",
+        "The stored ids would no longer match: duplicates of earlier records would pass, and "
+        "stored rows would keep their former partners.",
+        _UNSAFE,
+    ),
+    ChangeKind.KEY_INDEX_ADDED: Rule(
+        Method.REBUILD,
+        "Add key_index=True to windows",
+        "Iteration would miss each stored key until it is written again.",
         _UNSAFE,
     ),
 }

@@ -8,6 +8,7 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
+from onceflow.decisions.deployment.input_changes import CHANGES_OF_INPUTS, compare_inputs
 from onceflow.decisions.deployment.rules import Change, ChangeKind
 from onceflow.decisions.upgrade.table_manifest import (
     COMPUTED_KEY,
@@ -18,6 +19,9 @@ from onceflow.decisions.upgrade.table_manifest import (
 )
 
 CHANGES_OF_KEYS: Final = ChangeKind.PARTITIONING_CHANGED, ChangeKind.KEY_TYPE_CHANGED
+
+_CHANGES_OF_RECORDS: Final = (*CHANGES_OF_KEYS, *CHANGES_OF_INPUTS)
+"""What may differ between a table and its renamed successor."""
 
 _SAME_KEY: Final = "current_event, key"
 """The stored description of a key function that returns ``faust.current_event().key``."""
@@ -63,6 +67,13 @@ def compare_state(
         if (table := now.get(key)) is not None:
             for each in _compare_table(old, table):
                 yield each._replace(topic=old.definition.changelog)
+            if _has_key_index(table, now) and not _has_key_index(old, before):
+                topic = old.definition.changelog
+                yield Change(ChangeKind.KEY_INDEX_ADDED, table.name, "its key index is new", topic)
+
+
+def _has_key_index(table: TableVersion, tables: Mapping[str, TableVersion]) -> bool:
+    return any(each.name == f"{table.name}-key_index" for each in tables.values())
 
 
 def _is_gone(table: TableVersion, owners: set[str]) -> bool:
@@ -73,7 +84,7 @@ def _describe_rename(
     old: TableVersion, new: TableVersion, topic: str, traits: tuple[str, str]
 ) -> Change:
     changes = _compare_table(old, new) if old.name == old.owner else ()
-    moves = tuple(each.detail for each in changes if each.kind in CHANGES_OF_KEYS)
+    moves = tuple(each.detail for each in changes if each.kind in _CHANGES_OF_RECORDS)
     detail = ", and ".join([f"it was called {old.owner}", *moves])
     return Change(ChangeKind.TABLE_RENAMED, new.name, detail, topic, traits, moves)
 
@@ -94,7 +105,7 @@ def _guess_renames(
         and (not old.usage.inputs or new.usage.inputs == old.usage.inputs)
         and new.definition.partitions == old.definition.partitions
         and all(
-            each.rule.method.is_rolling or each.kind in CHANGES_OF_KEYS
+            each.rule.method.is_rolling or each.kind in _CHANGES_OF_RECORDS
             for each in _compare_table(old, new)
         )
     ]
@@ -128,6 +139,7 @@ def _compare_table(old: TableVersion, new: TableVersion) -> Iterator[Change]:
         yield Change(ChangeKind.PARTITIONING_CHANGED, new.owner, f"it is partitioned by {detail}")
     elif detail := _compare_keys(old.usage.key_types, new.usage.key_types):
         yield Change(ChangeKind.KEY_TYPE_CHANGED, new.owner, f"its records' keys are {detail}")
+    yield from compare_inputs(new.owner, old.usage.fed_with, new.usage.fed_with)
     classes = [*_compare_classes(old, new)]
     yield from classes
     yield from _compare_fields(old, new, has_other_classes=bool(classes))

@@ -1,4 +1,4 @@
-"""Finds the agents, topics and sinks that new code adds or removes."""
+"""Finds the agents, topics and sinks that new code adds or removes, and its other options."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Collection, Iterator, Mapping
 
 from onceflow.decisions.deployment.rules import Change, ChangeKind
-from onceflow.decisions.upgrade.table_manifest import ProgramDefinition, TopicUse
+from onceflow.decisions.upgrade.table_manifest import FUNCTION, ProgramDefinition, TopicUse
 
 _LEADER_PARTITIONS = 1
 
@@ -86,3 +86,16 @@ def compare_sinks(before: ProgramDefinition, now: ProgramDefinition) -> Iterator
         kind = ChangeKind.OUTBOX_SINK_REMOVED if outbox else ChangeKind.TWO_PHASE_SINK_REMOVED
         detail = f"the new code lacks this sink for {before.sink_labels.get(name) or name}"
         yield Change(kind, name, detail, outbox)
+
+
+def compare_options(before: ProgramDefinition, now: ProgramDefinition) -> Iterator[Change]:
+    """Compare the options and functions that both versions describe."""
+    for declaration in sorted(before.options.keys() & now.options.keys()):
+        old, new = before.options[declaration], now.options[declaration]
+        changed = [name for name in new if old.get(name, new[name]) != new[name]]
+        edited = [name for name in changed if FUNCTION in old[name] and FUNCTION in new[name]]
+        subject = declaration.partition(" ")[2] or declaration
+        if values := [f"{e} is {new[e]} instead of {old[e]}" for e in changed if e not in edited]:
+            yield Change(ChangeKind.OPTION_CHANGED, subject, ", ".join(values))
+        if known := [name for name in edited if FUNCTION not in (old[name], new[name])]:
+            yield Change(ChangeKind.FUNCTION_CHANGED, subject, f"its {' and '.join(known)} changed")

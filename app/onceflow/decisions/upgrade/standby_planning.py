@@ -18,6 +18,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from types import MappingProxyType
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -95,12 +96,14 @@ class UpgradeVersionPair(NamedTuple):
         active: The description of the active version's tables and topics.
         names: Maps the standby's renamed tables to their names in the active version.
         is_rollback: Whether the standby is older than the active version.
+        other_inputs: Says which of the standby's tables get their records differently, and how.
     """
 
     standby: Manifest
     active: Manifest
     names: Mapping[str, str]
     is_rollback: bool
+    other_inputs: Mapping[str, str] = MappingProxyType({})
 
     @property
     def newer(self) -> Manifest:
@@ -149,7 +152,8 @@ def _advise_partition_counts(tables: Mapping[str, ShadowTablePlan], active: Mani
         for name, table in tables.items()
         for theirs in [active.tables[table.source]]
         for count in [theirs.partitions]
-        if not replace(table.definition, partitions=count).describe_difference(theirs)
+        if count != table.definition.partitions
+        and not replace(table.definition, partitions=count).describe_difference(theirs)
     ]
     if not fixes:
         return ""
@@ -187,8 +191,8 @@ def _plan_standby_table(name: str, source: str, pairing: UpgradeVersionPair) -> 
     theirs = pairing.active.tables.get(source)
     if theirs is None:
         return ShadowTablePlan(TableTreatment.NEW, own)
-    difference = own.describe_difference(theirs)
     listed: tuple[str, TableDefinition] = (source, theirs) if pairing.is_rollback else (name, own)
+    difference = own.describe_difference(theirs) or pairing.other_inputs.get(name, "")
     is_carried = (
         newer.carries_state and not difference and not is_listed_for_rebuild(*listed, newer.rebuild)
     )

@@ -29,10 +29,11 @@ from msgspec import Struct, field
 from onceflow.decisions.dataflow import Edge, EdgeOrigin
 from onceflow.ids import Offset
 
-MANIFEST_FORMAT: Final = 5
+MANIFEST_FORMAT: Final = 6
 """The current format version of `Manifest`.
 
-Version 2 added edges, 3 the fields of classes, and 5 the program. Version 4 added nothing.
+Version 2 added edges, 3 the fields of classes, 5 the program, and 6 its options and the inputs of
+its tables. Version 4 added nothing.
 """
 
 
@@ -116,6 +117,57 @@ COMPUTED_KEY: Final = "a computed key"
 """Two values of `TableUsage.keys`: no ``group_by()``, and one whose fields are unknown."""
 
 
+class Locator(Struct, frozen=True, omit_defaults=True):
+    """Where a value comes from: a field, or a function that may do no more than return one."""
+
+    field: str = ""
+    is_function: bool = False
+
+    def __str__(self) -> str:
+        return self.field or "the result of a function"
+
+
+class EventTime(Struct, frozen=True, omit_defaults=True):
+    """How records get their event time. "" is an inferred unit, or UTC."""
+
+    source: Locator
+    unit: str = ""
+    zone: str = ""
+
+    def __str__(self) -> str:
+        return " in ".join(filter(None, [str(self.source), self.unit, self.zone]))
+
+
+class Selection(Struct, frozen=True):
+    """The checksums of a ``select=`` function's code, and of the constants that it has bound."""
+
+    body: str
+    constants: str
+
+
+class TableInputs(Struct, frozen=True, omit_defaults=True):
+    """How the records were read from which a table's state results.
+
+    A topic is an input topic or a pattern, however many steps lie between it and the table.
+
+    Attributes:
+        times: The event time of each event type, by topic. It is empty unless windows, timers, a
+            join, a TTL, a history or the sorting of the table's records depend on event time.
+        selections: The ``select=`` of each agent whose records update the table, by topic.
+        id: The key of a ``deduplicate()``, or the ``by=`` function of a join.
+        id_scope: The ``scope=`` of a ``deduplicate()``.
+    """
+
+    times: dict[str, dict[str, EventTime]] = field(default_factory=dict)
+    selections: dict[str, dict[str, Selection | None]] = field(default_factory=dict)
+    id: Locator | None = None
+    id_scope: str = ""
+
+
+FUNCTION: Final = "function "
+"""In `ProgramDefinition.options`, this precedes a fingerprint, which is "" without source code."""
+
+
 class TableUsage(Struct, frozen=True, omit_defaults=True):
     """What a deployment must know about a table, besides its `TableDefinition`.
 
@@ -132,6 +184,7 @@ class TableUsage(Struct, frozen=True, omit_defaults=True):
         needs_model: Whether reading an entry needs the model that it names. A table whose
             ``value_type`` is a Faust model reads every entry as that one.
         readers: For the state of a join, the user's agents that read its results.
+        fed_with: None in a manifest whose format version is below 6.
     """
 
     inputs: tuple[str, ...] = ()
@@ -145,6 +198,7 @@ class TableUsage(Struct, frozen=True, omit_defaults=True):
     model: str = ""
     needs_model: bool = False
     readers: tuple[str, ...] = ()
+    fed_with: TableInputs | None = None
 
 
 class ProgramDefinition(Struct, frozen=True):
@@ -156,6 +210,9 @@ class ProgramDefinition(Struct, frozen=True):
         sinks: Maps each sink to its outbox topic, or to "" if it uses two-phase commit.
         sink_labels: Describes each sink for people, as a sink's default name is a hash.
         last_added: Always empty. The stored format has this field.
+        options: The arguments whose change leaves the state valid, by declaration, such as
+            ``{"agent shop.book": {"on_error": "stop"}}``.
+        ignored: The setting ``ignore_diagnostics``, which accepts changes.
     """
 
     agents: tuple[str, ...]
@@ -164,6 +221,8 @@ class ProgramDefinition(Struct, frozen=True):
     tables: dict[str, TableUsage]
     sink_labels: dict[str, str] = field(default_factory=dict)
     last_added: tuple[str, ...] = ()
+    options: dict[str, dict[str, str]] = field(default_factory=dict)
+    ignored: tuple[str, ...] = ()
 
 
 class Manifest(Struct, frozen=True):
@@ -204,6 +263,10 @@ class Manifest(Struct, frozen=True):
     edges: tuple[StoredEdge, ...] = ()
     release: str = ""
     program: ProgramDefinition | None = None
+
+    def get_table_inputs(self, table: str) -> TableInputs | None:
+        usage = self.program.tables.get(table) if self.program else None
+        return usage and usage.fed_with
 
 
 class TableTreatment(StrEnum):

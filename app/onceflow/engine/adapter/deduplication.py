@@ -26,6 +26,7 @@ from typing import Any, Final, NamedTuple, cast
 from faust.agents.models import ReqRepRequest
 from faust.exceptions import Skip
 
+from onceflow.decisions.upgrade.table_manifest import Locator
 from onceflow.engine.adapter.repartition import (
     build_key_function,
     forward_unchanged,
@@ -49,6 +50,7 @@ from onceflow.engine.tables.deduplication_table import (
 from onceflow.engine.tables.id_retention import DeduplicationInterval
 from onceflow.engine.topology.agent_inspection import DeduplicateCall
 from onceflow.engine.topology.dataflow_graph import get_dataflow_graph
+from onceflow.engine.topology.function_description import describe_locator
 from onceflow.errors import ConfigError, SerializationError
 from onceflow.serialization.tables.key_equality import (
     check_key_lossless,
@@ -115,6 +117,11 @@ def declare_state(agent: Any, call: DeduplicateCall | None) -> None:
     table = agent.deduplication = DeduplicationTable(app, name, call.late)
     app.tables.add(table)
     table.fed_by = frozenset(source.topics)
+    table.record_id = (
+        call.key or Locator("the record key"),
+        "topic" if call.is_repartitioned else "key",
+    )
+    table.result_options |= call.options
     if call.is_repartitioned:
         table.topics = _declare_topics(table, source)
         table.fed_by = frozenset(table.topics.by_id.topics)
@@ -191,7 +198,13 @@ def declare_deduplication(
 
     agent = app.agent(topic, name=name, order=order)(deduplicate)
     is_repartitioned = options.key is not None and options.scope == "topic"
-    declare_state(agent, DeduplicateCall(options.name, is_repartitioned, options.late))
+    key = None if options.key is None else describe_locator(options.key)
+    shown = {
+        "within": options.within,
+        "grace": options.grace,
+        "key": key and (key.field or options.key),
+    }
+    declare_state(agent, DeduplicateCall(options.name, is_repartitioned, options.late, key, shown))
     table, interval = _find_table(agent, options), _parse_interval(name, options)
     get_id = None if options.key is None else build_key_function(options.key, "deduplicate")
     steps = _DeduplicationSteps(table, interval, get_id)

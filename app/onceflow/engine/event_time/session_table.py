@@ -93,6 +93,7 @@ def configure_sessions(
             "global tables. No records were processed. Use app.Table(...).session(...)."
         )
     check_merge_is_callable(table.name, merge)
+    table.result_options["merge"] = merge
     gap_ms, grace_ms = (
         parse_duration_ms(table.name, gap=gap),
         parse_duration_ms(table.name, grace=grace),

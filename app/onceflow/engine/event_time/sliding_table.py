@@ -92,6 +92,7 @@ def configure_sliding_windows(table: StoredTable, merge: Any, grace: Any) -> Sli
             "records were processed. Remove the conflicting option."
         )
     check_merge_is_callable(table.name, merge)
+    table.result_options["merge"] = merge
     size_ms = int(cast("TableWindows", table.windows).size_s) * 1000
     grace_ms = parse_duration_ms(table.name, grace=grace)
     try:

@@ -683,6 +683,8 @@ class WindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper, Generic[K, V])
         table.uses_record_time &= self.is_by_record
         if not self.is_by_record and handler != table._relative_now:  # noqa: SLF001  # pyright: ignore[reportPrivateUsage] - Faust's own
             table.has_window_time_function = True
+        if relative_to is not None:
+            table.window_time_function = None if self.is_by_record else handler
         return None if self.is_by_record else handler
 
     def __contains__(self, key: Any) -> bool:

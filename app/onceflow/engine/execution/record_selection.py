@@ -10,15 +10,17 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import compress
 from typing import TYPE_CHECKING, Any
 
+from onceflow.engine.topology.function_description import describe_selection
 from onceflow.errors import ConfigError, DeserializationError
 from onceflow.public_names import repr_error
 
 if TYPE_CHECKING:
     from onceflow.columns.record_batch import RecordBatch
+    from onceflow.decisions.upgrade.table_manifest import Selection
     from onceflow.kafka.records import RecordRun
 
 type RecordSelector = Callable[[bytes | None, Mapping[str, bytes | None]], object]
@@ -58,6 +60,8 @@ class RecordSelection:
     """The ``select=`` function of a topic. It may be called several times for a record."""
 
     function: RecordSelector
+    description: Selection = field(init=False, compare=False)
+    """It is taken at the declaration, before the program can change any variable."""
 
     def __post_init__(self) -> None:
         if problem := _describe_problem(self.function):
@@ -65,6 +69,7 @@ class RecordSelection:
                 f"select={self.function!r}: {problem}. No records were processed. See "
                 "'onceflow docs event-types'."
             )
+        object.__setattr__(self, "description", describe_selection(self.function))
 
     def selects(self, records: RecordRun | RecordBatch, index: int) -> bool:
         """Return whether a record is selected.

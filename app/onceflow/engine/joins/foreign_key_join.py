@@ -79,6 +79,7 @@ from onceflow.engine.stores.joined_partition import JoinedTablePartition
 from onceflow.engine.stores.table_base import StoredTable
 from onceflow.engine.stores.table_partition import TablePartition
 from onceflow.engine.stores.topic_materialization import build_misplaced_key_error
+from onceflow.engine.topology.function_description import describe_locator
 from onceflow.errors import ConfigError, ProcessingError, SerializationError
 from onceflow.ids import TaskId
 from onceflow.kafka.partitioner import partition_for
@@ -741,6 +742,8 @@ def join_tables(left: StoredTable, right: Any, options: JoinOptions) -> Any:
     if options.by is not None:
         join = ForeignKeyJoin(left, right, kind, name, _build_key_extractor(left, name, options.by))
         by = options.by.field if isinstance(options.by, FieldDescriptorT) else options.by
+        join.state.record_id = (locator := describe_locator(options.by)), ""
+        join.state.result_options["by"] = locator.field or options.by
         join.register_description(by if isinstance(by, str) else "a function of the left row")
         return join.pairs
     if left.partitions and right.partitions:  # else their topics decide, once they are known

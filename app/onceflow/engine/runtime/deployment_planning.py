@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from msgspec import structs
 
+from onceflow.decisions.deployment.input_changes import with_other_inputs
 from onceflow.decisions.deployment.plan import (
     Situation,
     choose_method,
@@ -144,7 +145,7 @@ def plan_rebuild(
     flow = ShadowDataflow(processors, shared, internal, inputs - shared, frozenset())
     edges = runtime.graph.map_edges_to_origins().keys()
     while True:
-        rebuild, plan = complete_rebuild(pairing, flow)
+        rebuild, plan = complete_rebuild(with_other_inputs(pairing), flow)
         # A cutover refuses a table that was computed with the later entries of a carried one.
         if not (read := list_carried_tables_to_rebuild(runtime.app.agents, edges, plan)):
             return sorted(rebuild), plan

@@ -177,6 +177,7 @@ class DeploymentReview:
     async def find_topology_changes(self) -> list[Change]:
         before, now = self.before, self.program
         changes = [*topology_changes.compare_agents(before, now)]
+        changes += topology_changes.compare_options(before, now)
         if topology_changes.list_changed_topics(before, now, self.app_id):
             counts = await self._predict_counts({*before.topics, *now.topics})
             changes += topology_changes.compare_topics(before, now, self.app_id, counts)

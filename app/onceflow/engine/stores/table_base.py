@@ -84,6 +84,7 @@ from onceflow.state.window_key_codec import BOUNDS_BYTES
 if TYPE_CHECKING:
     from onceflow.columns.record_batch import RecordBatch
     from onceflow.decisions.event_time.fixed_windows import TableWindows
+    from onceflow.decisions.upgrade.table_manifest import Locator
 
 
 def parse_duration_ms(table: str, **argument: Any) -> int:
@@ -224,6 +225,9 @@ class StoredTable(TableMapping[K, V]):
         materialized_key_type: the key type of the materialized topics; None if it is unknown.
         has_window_time_function: whether a function or a field gives the time of a window, as with
             ``relative_to()``, instead of the record's timestamp or the clock.
+        window_time_function: that function, or the clock's; None for the record's timestamp.
+        record_id: the id by which a deduplication or a join stores records, and its scope.
+        result_options: arguments that decide its results, and that only its partitions keep.
         uses_record_time: whether the record's timestamp always gives the time of a window.
         gets_results: whether the table has timers that the results of an earlier stage reach.
         is_joined: whether the table is a side of a table-table join.
@@ -247,6 +251,8 @@ class StoredTable(TableMapping[K, V]):
     apply_changes: Callable[[Any, RecordBatch], None]
     materialized_key_type: Any = None
     has_window_time_function: bool = False
+    window_time_function: Any = None
+    record_id: tuple[Locator, str] | None = None
     uses_record_time: bool = True
     gets_results = is_joined = is_foreign_key_target = False
     follower: str | None = None
@@ -303,6 +309,7 @@ class StoredTable(TableMapping[K, V]):
             self.name, diagnostics, partial(get_current_ref, None)
         )
         self.per_partition = per_partition
+        self.result_options: dict[str, object] = {}
         self.time_guesses = GuessTally()
         self._async_read_guard = AsyncCallTableReadGuard(self.name, diagnostics)
         self._has_default_late = late is None

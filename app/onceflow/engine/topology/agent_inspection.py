@@ -16,7 +16,7 @@ import dis
 import inspect
 import sys
 import textwrap
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import lru_cache
@@ -28,6 +28,8 @@ from faust.types import AgentT, TopicT
 from faust.types.models import FieldDescriptorT
 from faust.types.tables import WindowWrapperT
 
+from onceflow.decisions.upgrade.table_manifest import Locator
+from onceflow.engine.topology.function_description import describe_locator
 from onceflow.engine.topology.grouping_keys import describe_grouping_key, describe_key_code
 
 _FUNCTIONS_MAX = 500
@@ -68,11 +70,15 @@ class DeduplicateCall(NamedTuple):
         is_repartitioned: Whether the call repartitions the records by their deduplication ids.
         late: The call's ``late=`` argument. It is None if the argument is missing, or is known only
             at run time.
+        key: Where the id comes from; None for the record key.
+        options: Its other arguments that decide results, as far as they are known.
     """
 
     name: str | None
     is_repartitioned: bool
     late: object
+    key: Locator | None
+    options: Mapping[str, object]
 
 
 @dataclass(slots=True)
@@ -345,13 +351,23 @@ def _parse_deduplicate_call(call: ast.Call, known: dict[str, Any]) -> Deduplicat
     # A call without `within=` belongs to an unrelated method with the same name.
     if "within" not in given or not has_known_name or not isinstance(scope, str):
         return None
-    has_key = not _is_none(call.args[0] if call.args else given.get("key"), known)
+    key = call.args[0] if call.args else given.get("key")
+    has_key = not _is_none(key, known)
     late = _evaluate_constant(given.get("late"), known)
     return DeduplicateCall(
         cast("str | None", name),
         has_key and scope == "topic",
         late if late is False or isinstance(late, str | TopicT) else None,
+        _locate_key(key, known) if has_key else None,
+        {each: _evaluate_constant(given.get(each), known) for each in ("within", "grace")},
     )
+
+
+def _locate_key(node: ast.expr | None, known: dict[str, Any]) -> Locator:
+    if isinstance(node, ast.Lambda):
+        constants = compile(ast.Expression(node), "<key>", "eval").co_consts
+        return describe_locator(next(each for each in constants if isinstance(each, CodeType)))
+    return describe_locator(_evaluate_constant(node, known))
 
 
 def _is_none(node: ast.expr | None, known: dict[str, Any]) -> bool:

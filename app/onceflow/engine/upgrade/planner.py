@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from onceflow.decisions.dataflow import Access, Dataflow, EdgeOrigin
+from onceflow.decisions.deployment.input_changes import with_other_inputs
 from onceflow.decisions.upgrade.cutover import UpgradeRole, UpgradeStage
 from onceflow.decisions.upgrade.standby_planning import (
     DataflowProcessor,
@@ -273,7 +274,7 @@ class ShadowPlanner:
             names = {former: name for name, former in theirs.renamed.items()}
         own, active = upgrade.manifest, self._get_peer_manifest(other, metadata)
         names = {**match_join_table_names(own, active, (self._app_id, other)), **names}
-        return UpgradeVersionPair(own, active, names, is_rollback)
+        return with_other_inputs(UpgradeVersionPair(own, active, names, is_rollback))
 
     def update_plan(
         self,

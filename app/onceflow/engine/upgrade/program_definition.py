@@ -24,7 +24,9 @@ from onceflow.engine.stores.table_base import StoredTable
 from onceflow.engine.topology.agent_inspection import get_destinations, get_topic_names
 from onceflow.engine.topology.expected_edges import is_onceflow_function
 from onceflow.engine.topology.grouping_keys import describe_grouping_key
+from onceflow.engine.upgrade.declared_options import describe_options
 from onceflow.engine.upgrade.manifest import get_json_type_name, map_value_fields
+from onceflow.engine.upgrade.table_inputs import TableInputsDescriber
 from onceflow.serialization.tables.field_paths import map_value_classes
 from onceflow.serialization.topics.json_codec import get_faust_model_options
 
@@ -41,7 +43,7 @@ def describe_program(
     graph: DataflowGraph,
     earlier: ProgramDefinition | None = None,
 ) -> ProgramDefinition:
-    """``earlier`` is from the same process. Its classes stay, as a start sees no later imports."""
+    """``earlier`` is from the same process. Its classes and options stay as at the start."""
     agents: Mapping[str, Any] = context.app.agents
     topics: dict[str, TopicUse] = {}
     sinks: dict[str, str] = {}
@@ -60,24 +62,36 @@ def describe_program(
         }
     topics |= dict.fromkeys(context.topology.patterns, TopicUse.INPUT)
     topics |= {name: TopicUse.PENDING for name in topics if name.endswith(PENDING_SUFFIX)}
-    describer, known = _TableDescriber(context, graph, edges), earlier.tables if earlier else {}
+    tables = state.list_state_sources()
+    inputs = TableInputsDescriber(context, graph, tables, edges)
+    describer = _TableDescriber(context, graph, edges, inputs)
+    known = earlier.tables if earlier else {}
     return ProgramDefinition(
         tuple(sorted(name for name, each in agents.items() if not is_onceflow_function(each.fun))),
         topics,
         sinks,
-        {str(e.name): describer.describe(e, known.get(e.name)) for e in state.list_state_sources()},
+        {str(e.name): describer.describe(e, known.get(e.name)) for e in tables},
         {
             each.name: " in ".join(filter(None, [each.label, each.system]))
             for agent in agents.values()
             for each in (*agent.participants, *agent.outbox_sinks)
         },
+        options=earlier.options if earlier else describe_options(context, graph, tables),
+        ignored=tuple(context.settings.ignore_diagnostics),
     )
 
 
 class _TableDescriber:
     """Finds the keys by which the records of each table are partitioned."""
 
-    def __init__(self, context: WorkerContext, graph: DataflowGraph, edges: list[Edge]) -> None:
+    def __init__(
+        self,
+        context: WorkerContext,
+        graph: DataflowGraph,
+        edges: list[Edge],
+        inputs: TableInputsDescriber,
+    ) -> None:
+        self._inputs = inputs
         self._agents: Mapping[str, Any] = context.app.agents
         self._internal = context.topology.repartition_topics
         self._users: dict[str, set[str]] = {}
@@ -127,6 +141,7 @@ class _TableDescriber:
             _get_model_namespace(kind),
             isinstance(table, StoredTable) and not _get_model_namespace(table.value_type),
             self._list_readers({n for n, e in agents.items() if is_onceflow_function(e.fun)}),
+            self._inputs.describe(table),
         )
 
     def _list_readers(self, senders: set[str]) -> tuple[str, ...]:

@@ -183,6 +183,12 @@ def _iter_unknown(review: DeploymentReview, changes: Sequence[Change]) -> Iterat
             "which inputs it still reads: its workers have not stored them. Deploy the "
             "unchanged code on this release first."
         )
+    elif not review.running.program.options:
+        yield (
+            "The running version's event times, selections, deduplication keys, options and "
+            "functions: its workers have not stored them. If you have changed one, deploy the "
+            "unchanged code on this release first."
+        )
     if not (review.known or review.left):
         yield "Whether the state suits the new code: a reset or restore has replaced it."
     for name in review.opaque_agents:

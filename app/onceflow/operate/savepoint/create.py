@@ -23,6 +23,7 @@ from onceflow.engine.clients.rescale_state_storage import encode_rescale_state
 from onceflow.engine.execution.batch_slicing import filter_record_run
 from onceflow.engine.metadata.fates import select_saved_records
 from onceflow.engine.metadata.stored_facts import CURRENT_RELEASE
+from onceflow.engine.metadata.upgrade_records import describe_stored_tables
 from onceflow.engine.ordering.sort_buffer import to_rows
 from onceflow.engine.runtime.runtime import EngineRuntime, get_runtime
 from onceflow.environment import env
@@ -227,9 +228,9 @@ class _StateSaver:
             )
             for number, own in enumerate(metadata)
         )
-        return SavedTable(
-            definition, table.layout.name, files, tuple(tuple(e.items()) for e in metadata)
-        )
+        rows = tuple(tuple(e.items()) for e in metadata)
+        fed_with = describe_stored_tables(self.follower.metadata).get_table_inputs(name)
+        return SavedTable(definition, table.layout.name, files, rows, fed_with)
 
     def _iter_entries(
         self, table: ChangelogRowAccessor, number: int, metadata: dict[bytes, bytes]

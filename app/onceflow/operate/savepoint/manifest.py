@@ -9,7 +9,7 @@ from typing import Any, Final
 import msgspec
 from msgspec import Struct, field
 
-from onceflow.decisions.upgrade.table_manifest import TableDefinition
+from onceflow.decisions.upgrade.table_manifest import TableDefinition, TableInputs
 from onceflow.engine.metadata.store import NO_METADATA, MetadataRecords
 from onceflow.errors import ConfigError
 from onceflow.ids import Partition
@@ -34,12 +34,14 @@ class SavedTable(Struct, frozen=True):
         layout: The name of the table's `StoreKeyLayout`.
         metadata_rows: For each partition, the rows in which onceflow keeps settings such as the
             grace period. They are no entries, so the files do not have them.
+        fed_with: None if the workers had not stored that.
     """
 
     definition: TableDefinition
     layout: str
     files: tuple[SavedFile, ...]
     metadata_rows: tuple[tuple[tuple[bytes, bytes], ...], ...]
+    fed_with: TableInputs | None = None
 
     @property
     def rows(self) -> int:

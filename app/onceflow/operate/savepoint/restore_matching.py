@@ -14,7 +14,8 @@ from typing import TYPE_CHECKING, Any, cast
 from msgspec import structs
 
 from onceflow.decisions.dataflow import Access
-from onceflow.decisions.upgrade.table_manifest import Manifest, TableDefinition
+from onceflow.decisions.deployment.input_changes import describe_refused_inputs
+from onceflow.decisions.upgrade.table_manifest import Manifest, ProgramDefinition, TableDefinition
 from onceflow.engine.adapter.key_order import shorten_agent_name
 from onceflow.engine.clients.topic_creation import PENDING_SUFFIX, REPARTITION_SUFFIX
 from onceflow.engine.metadata import kinds
@@ -60,8 +61,10 @@ async def match_tables_and_topics(runtime: EngineRuntime, plan: RestorePlan) -> 
     }
     _check_partition_counts(plan, {**needed, **saved, **of_tables})
     own = build_table_definitions(runtime.context, runtime.state_registry)
+    program = describe_program(runtime.context, runtime.state_registry, runtime.graph)
     for old, new in plan.tables.items():
         _check_definition(plan, old, own[new])
+        _check_inputs(plan, old, own[new].owner or new, program)
         plan.changelogs[own[new].changelog] = manifest.tables[old].definition.changelog
     _check_changelog_owners(runtime, plan, own)
 
@@ -214,6 +217,22 @@ def _check_definition(plan: RestorePlan, name: str, own: TableDefinition) -> Non
         plan.refuse(
             f"the table {plan.tables[name]} has {difference}: declare it as it was, or give it "
             f"a new name and discard its entries with --drop {saved.owner or name}"
+        )
+
+
+def _check_inputs(plan: RestorePlan, name: str, owner: str, program: ProgramDefinition) -> None:
+    table, own = plan.savepoint.manifest.tables[name], program.tables[plan.tables[name]].fed_with
+    if (saved := table.fed_with) is None:
+        return
+    saved = structs.replace(
+        saved,
+        times={plan.topics.get(topic, topic): each for topic, each in saved.times.items()},
+        selections={plan.topics.get(topic, topic): e for topic, e in saved.selections.items()},
+    )
+    if difference := describe_refused_inputs(owner, saved, own, program.ignored):
+        plan.refuse(
+            f"the table {plan.tables[name]} has {difference}: declare its input as it was, or give "
+            f"it a new name and discard its entries with --drop {table.definition.owner or name}"
         )
 
 

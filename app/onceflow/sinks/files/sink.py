@@ -123,6 +123,8 @@ class Files(Participant):
         default = derive_sink_name("files", self._directory.name, format)
         self.name = default if name is None else validate_sink_name(name)
         self.label = self._directory.name
+        options = {"format": format, "schema": schema, "partition_by": partition_by}
+        self._row_options = options | times.arguments
         if self.name.startswith("_"):
             raise ConfigError(
                 f"the sink name {self.name!r} begins with an underscore. Its file names would "

@@ -153,6 +153,7 @@ class Iceberg(SnapshotSink, MergingSink, SqlTableSink, LossDetectingSink):
         )
         self.name = derive_sink_name("iceberg", table) if name is None else validate_sink_name(name)
         self.label = add_name_suffix(table)
+        self._row_options = {"unknown_fields": unknown_fields, **self._times.arguments}
         self.where = f"the Iceberg table {self.label}"
         self._timeout_s = _to_seconds(timeout)
         self.batch_policy = BatchPolicy(_to_seconds(commit_interval), batch_bytes, self._timeout_s)

@@ -168,6 +168,7 @@ class Kafka(OutboxSink, SteppedSink, LossDetectingSink):
             "key_serializer": key_serializer,
             "value_serializer": value_serializer,
         }
+        self._row_options = self.schema_options
         self.encoders = RecordEncoders(str.encode, msgspec.json.encode)
         limits = RecordSizeLimit(self.label, self._config.options), RecordSizeLimit(self.label, {})
         self._message_bytes_max = max(each.producer_bytes for each in limits) - _DEAD_LETTER_BYTES

@@ -115,6 +115,7 @@ class MySQL(Participant, SqlTableSink):
         self.name = derive_sink_name("my", table) if name is None else validate_sink_name(name)
         self.label = self._table = add_name_suffix(table)
         self._key = resolve_key_columns(key, table, create_table)
+        self._row_options = {"key": self._key, **self._times.arguments}
         self._create_table = create_table
         parameters = parse_dsn(dsn)
         self._write_session = MySQLSession(parameters, round(PARTICIPANT_LOCK_S_MAX))

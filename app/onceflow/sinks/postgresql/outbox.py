@@ -96,6 +96,7 @@ class PostgreSQLOutbox(SqlOutbox):
             name=name,
             on_error=OnRefused.DEAD_LETTER if on_error is None else on_error,
         )
+        self._row_options = {"key": self._key, **self._times.arguments}
         self.system = self._session.system
         self._opened: PostgreSQLTable | None = None
         self._is_writing = False

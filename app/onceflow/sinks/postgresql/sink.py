@@ -166,6 +166,7 @@ class PostgreSQL(Participant, SqlTableSink):
         self.name = derive_sink_name("pg", table) if name is None else validate_sink_name(name)
         self.label = self._table = add_name_suffix(table)
         self._key = resolve_key_columns(key, table, create_table)
+        self._row_options = {"key": self._key, **self._times.arguments}
         self._create_table = create_table
         self._session = PostgreSQLSession(dsn)
         self.system = self._session.system
