@@ -63,6 +63,7 @@ def with_other_inputs(pairing: UpgradeVersionPair) -> UpgradeVersionPair:
     """Keep a blue/green upgrade from carrying the tables whose input is read differently."""
     standby, active, program = pairing.standby, pairing.active, pairing.newer.program
     found: dict[str, str] = {}
+    retimed: dict[str, tuple[str, ...]] = {}
     for name, table in standby.tables.items():
         source = resolve_source_table_name(name, table, pairing.names)
         if program is None or source not in active.tables:
@@ -72,7 +73,10 @@ def with_other_inputs(pairing: UpgradeVersionPair) -> UpgradeVersionPair:
         if pairing.is_rollback:  # The newer version has accepted the change in its own terms.
             owner, old, new = active.tables[source].owner or source, new, old
         found[name] = describe_refused_inputs(owner, old, new, program.ignored)
-    return pairing._replace(other_inputs=found)
+        if found[name] and old and new:
+            changed = _iter_changed(old.times, new.times, _are_times_equal)
+            retimed[name] = tuple(topic for topic, _, _ in changed)
+    return pairing._replace(other_inputs=found, retimed=retimed)
 
 
 def _compare_ids(old: TableInputs, new: TableInputs) -> str:

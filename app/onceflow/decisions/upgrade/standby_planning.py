@@ -97,6 +97,7 @@ class UpgradeVersionPair(NamedTuple):
         names: Maps the standby's renamed tables to their names in the active version.
         is_rollback: Whether the standby is older than the active version.
         other_inputs: Says which of the standby's tables get their records differently, and how.
+        retimed: Maps these tables to their `ShadowTablePlan.retimed`.
     """
 
     standby: Manifest
@@ -104,6 +105,7 @@ class UpgradeVersionPair(NamedTuple):
     names: Mapping[str, str]
     is_rollback: bool
     other_inputs: Mapping[str, str] = MappingProxyType({})
+    retimed: Mapping[str, tuple[str, ...]] = MappingProxyType({})
 
     @property
     def newer(self) -> Manifest:
@@ -197,7 +199,8 @@ def _plan_standby_table(name: str, source: str, pairing: UpgradeVersionPair) -> 
         newer.carries_state and not difference and not is_listed_for_rebuild(*listed, newer.rebuild)
     )
     treatment = TableTreatment.CARRIED if is_carried else TableTreatment.REBUILT
-    return ShadowTablePlan(treatment, own, source, theirs.changelog, difference)
+    retimed = pairing.retimed.get(name, ())
+    return ShadowTablePlan(treatment, own, source, theirs.changelog, difference, retimed=retimed)
 
 
 def _build_rebuild_error(

@@ -295,6 +295,8 @@ class ShadowTablePlan(Struct, frozen=True):
             they do not differ, or if the active version has published no manifest.
         inputs: The input topics from which the table is computed, if it is not copied. Only topics
             that both versions read are listed.
+        retimed: The topics and patterns whose event time differs in the active version. Times of
+            the two versions cannot be compared, so each closes the table's windows by its own.
     """
 
     treatment: TableTreatment
@@ -303,6 +305,7 @@ class ShadowTablePlan(Struct, frozen=True):
     source_changelog: str = ""
     difference: str = ""
     inputs: tuple[str, ...] = ()
+    retimed: tuple[str, ...] = ()
 
     @property
     def is_computed(self) -> bool:
@@ -360,6 +363,9 @@ class ShadowPlan(Struct, frozen=True):
           becomes active (``deferred``).
         """
         return self.skipped if self.period else self.skipped | self.deferred
+
+    def is_retimed(self, table: str) -> bool:
+        return table in self.tables and bool(self.tables[table].retimed)
 
     @property
     def carried(self) -> dict[str, ShadowTablePlan]:

@@ -316,7 +316,7 @@ class UpgradeState:
             or table in self.policy.frozen_tables
         ):
             return None
-        if table not in self.closed:
+        if table not in self.closed or self.plan.is_retimed(table):
             return watermark_ms
         limit_ms = self.closed[table].watermark_limit_ms(*place, windows)
         if stage is UpgradeStage.READY:  # no on-time record can still arrive

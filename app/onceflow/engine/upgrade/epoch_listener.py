@@ -132,6 +132,14 @@ class ShadowEpochListener(EpochListener):
         suspended.difference_update(resumed)
         return resumed
 
+    def _is_retimed(self, topic: str) -> bool:
+        """Return whether the active version's watermark of a topic is in another event time."""
+        names = {
+            topic,
+            *[each.regex.pattern for each in self.context.topology.find_patterns(topic)],
+        }
+        return any(not names.isdisjoint(e.retimed) for e in self._upgrade.plan.tables.values())
+
     def _get_skip_offsets(self, offsets: Mapping[Partition, Offset]) -> dict[Partition, Offset]:
         upgrade = self._upgrade
         if not upgrade.policy.is_shadow or upgrade.latest_role is not upgrade.role:
@@ -175,6 +183,7 @@ class ShadowEpochListener(EpochListener):
                     if at.clock_ms is not None
                     and offsets.get(partition) == at.offset
                     and (is_final or partition.topic in upgrade.plan.skipped)
+                    and not self._is_retimed(partition.topic)
                 }
             )
         self._report = None

@@ -197,13 +197,24 @@ def _iter_unknown(review: DeploymentReview, changes: Sequence[Change]) -> Iterat
             "is renamed, the records that wait in it are never processed: keep its name, or make "
             "sure that 'onceflow lag MODULE:APP' shows none after the old workers have stopped."
         )
-    kinds_found = {each.kind for each in changes}
+    yield from _iter_unknown_of_changes(review, {each.kind for each in changes})
+
+
+def _iter_unknown_of_changes(
+    review: DeploymentReview, kinds_found: set[ChangeKind]
+) -> Iterator[str]:
     if {ChangeKind.TOPIC_ADDED, ChangeKind.INPUT_REMOVED} <= kinds_found and review.new.tables:
         yield "Whether a topic that replaces an input is keyed and partitioned like that input."
     if ChangeKind.INTERNAL_TOPIC_REMOVED in kinds_found:
         yield (
             "Whether you need dead letters from a removed topic. Only the running version can "
             "replay them, so do that first ('onceflow dlq list')."
+        )
+    if ChangeKind.EVENT_TIME_CHANGED in kinds_found:
+        yield (
+            "Whether the open windows of both versions hold the same records at the cutover. They "
+            "do if input flows, and all times shift by whole windows. Otherwise, correct the "
+            "results of that moment ('onceflow docs blue-green#windows-and-joins')."
         )
     if ChangeKind.PARTITIONS_ADDED in kinds_found:
         yield (

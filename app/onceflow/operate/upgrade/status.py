@@ -109,7 +109,8 @@ def compute_upgrade_progress(
         return {name: closed for name, closed in sorted(tables.items()) if name not in carried}
 
     emitted, computed = get_windowed_tables(active, names), get_windowed_tables(standby, {})
-    both = [name for name in emitted if name in computed]
+    plan = standby.plan or ShadowPlan()
+    both = [name for name in emitted if name in computed and not plan.is_retimed(name)]
     overlap_ms = {
         name: _compute_overlap_ms(emitted[name], computed[name])
         for name in both
