@@ -74,7 +74,7 @@ class Shop(AppWithWorkers):
         def is_noted():
             self.order(CUSTOMERS[1:2])
             time.sleep(1)
-            notes = self.program.read(f"{self.app_id}-onceflow-moments")
+            notes = [e for e in self.program.read(f"{self.app_id}-onceflow-moments") if not e[1]]
             return notes and sum(decode_checkpoint(notes[-1][2]).offsets.values()) >= wanted
 
         until(is_noted, self.program.tails)
@@ -217,7 +217,7 @@ def test_an_audit_includes_the_records_that_overtook_an_unfinished_one(new_shop)
     def is_noted():
         shop.order(others)
         time.sleep(1)
-        notes = shop.program.read(f"{shop.app_id}-onceflow-moments")
+        notes = [e for e in shop.program.read(f"{shop.app_id}-onceflow-moments") if not e[1]]
         return notes and decode_checkpoint(notes[-1][2]).at_ms > processed_ms
 
     until(is_noted, shop.program.tails)

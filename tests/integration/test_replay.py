@@ -76,7 +76,7 @@ class Shop:
             self.sent += len(numbers)
         self.program.wait_values(f"{self.app_id}-counted", self.sent, 2)
 
-    def run(self, *arguments, code=0, is_message=False):
+    def run(self, *arguments, code=0):
         """Run a command; its output, or its message if it rejects the request."""
         environ = {"BROKER": f"onceflow://{self.program.bootstrap}", "APP": self.app_id}
         done = run_script(
@@ -85,7 +85,7 @@ class Shop:
             cwd=self.program.directory,
         )
         assert done.returncode == code, done.stdout + done.stderr
-        return done.stderr if code == 2 or is_message else done.stdout
+        return done.stderr if code == 2 else done.stdout
 
 
 @pytest.fixture(scope="module")
@@ -214,38 +214,6 @@ def test_an_agent_that_waits_for_a_task_ends_a_replay(shop, tmp_path, before):
     source = SOURCE.replace('"1h"', '"1h", record_timeout_s=1') + WAITING.format(before=before)
     waiting = Shop(tmp_path, shop.program.bootstrap, shop.app_id, source)
     assert "audit: load_rates" in " ".join(waiting.run("replay", "--last", "1h", code=2).split())
-
-
-REFUSED_ROWS = """
-    def notify(row):
-        if "FAILS" in os.environ:
-            raise ValueError(row)
-
-    def on_due(key, *_):
-        yield {"customer": key}
-
-    reminders = app.Timers("reminders", on_due=on_due, sink=[notify])
-
-    @app.agent(orders)
-    async def remind(stream):
-        async for event in stream.events():
-            if event.value == 0:
-                reminders.set(event.key, at=event.timestamp)
-"""
-
-
-@pytest.mark.long
-def test_a_replay_says_that_it_repeats_the_dead_lettered_rows_of_callbacks(tmp_path, kafka):
-    shop = Shop(tmp_path, kafka.bootstrap, f"rows-{uuid.uuid4().hex[:8]}", SOURCE + REFUSED_ROWS)
-    try:
-        worker = shop.program.start("one", FAILS="1")
-        shop.send(20)
-        shop.program.wait_values(f"{shop.app_id}-dead-letter", 1)
-        assert worker.stop() == 0
-        messages = " ".join(shop.run("replay", "--last", "1h", is_message=True).split())
-        assert f"(1 of {shop.app_id}-reminders-rows). The replay does not skip them" in messages
-    finally:
-        shop.program.stop_all()
 
 
 @pytest.mark.long

@@ -184,7 +184,7 @@ def replay(
     adopt_stored_facts(application)
     if wished.last_ms is not None:
         from_ms = clamp_start_to_state_history(history, from_ms, until_ms)
-    until_ms -= (until_ms - from_ms) % 1000  # whole seconds, as --for requires
+    until_ms += (from_ms - until_ms) % 1000  # whole seconds, as --for requires
     is_whole = save is not None or against is not None
     request = ReplayRequest(
         from_ms, until_ms, wished.key, is_whole, wished.again is not None, wished.with_calls
@@ -272,11 +272,7 @@ async def replay_with_progress(
             )
         yield at_ms, results
     if at_ms < request.from_ms:
-        print_message(
-            "The state history has no processed records in that period. If a worker crashed in it "
-            "or shortly afterwards, its last 30 s of input count as processed after the restart; "
-            "extend the period to include that."
-        )
+        print_message("The state history has no processed records in that period.")
 
 
 def _replay_to_file(

@@ -92,7 +92,13 @@ def audit(
         if again
         else min(until_ms, clamp_start_to_state_history(history, from_ms, now_ms()))
     )
-    request = ReplayRequest(from_ms, until_ms, is_reversed=again is not None, with_calls=with_calls)
+    request = ReplayRequest(
+        from_ms,
+        until_ms,
+        is_reversed=again is not None,
+        with_calls=with_calls,
+        ends_at_checkpoints=True,
+    )
     with tempfile.TemporaryDirectory(prefix="onceflow-audit-") as folder:
         result = asyncio.run(
             audited(application, Path(folder), history, request, replay_with_progress)

@@ -1,19 +1,20 @@
-"""Encodes and searches the checkpoints from which a point-in-time replay starts.
+"""Encodes and searches the state history, from which a point-in-time replay is planned.
 
-With ``state_history``, each worker writes a checkpoint about every 30 seconds. A checkpoint
-holds the worker's input offsets, changelog offsets and watermarks. It also lists one *step* for
-each transaction since the previous checkpoint. A step holds the offsets and watermarks that the
-transaction committed. The steps determine which records were late and which windows closed.
+With ``state_history``, each worker writes a *checkpoint* about every 30 seconds. It holds the
+worker's input offsets, changelog offsets and watermarks, and a replay starts at one.
 
-If a worker crashes or hands over a partition, the steps of up to one checkpoint interval are
-missing. `plan_replay_steps` fills this gap with a single step that leads to the next owner's first
-checkpoint.
+Each transaction also writes a *commit record* with its own *steps*: the offsets and watermarks that
+it commits. They determine which records were late and which windows closed. As the record is part
+of the transaction, no crash can lose it. Its key is its time, whereas a checkpoint has no key.
+
+Up to 0.6.0, the next checkpoint listed the steps instead. That release reads a commit record as a
+checkpoint without partitions.
 """
 
 from __future__ import annotations
 
 import zlib
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from itertools import chain
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple
@@ -40,11 +41,13 @@ class ReplayStep(NamedTuple):
         at_ms: The time of the commit.
         offsets: The committed offsets that changed in this step.
         reached: The watermarks that advanced in this step.
+        begins: The offsets at which the step began, as far as they are known.
     """
 
     at_ms: int
     offsets: Mapping[Partition, int]
     reached: WatermarksByTask
+    begins: Mapping[Partition, int] = MappingProxyType({})
 
 
 class ReplayCheckpoint(NamedTuple):
@@ -58,8 +61,8 @@ class ReplayCheckpoint(NamedTuple):
         tables: Maps each changelog partition to the offset that it had reached. Restoring up to
             these offsets gives the tables as they were at this moment.
         reached: The watermarks of the worker's tables.
-        steps: How the offsets and watermarks advanced since the worker's previous checkpoint, with
-            one step per transaction.
+        steps: The transactions since the worker's previous checkpoint. They are read, but never
+            written, because commit records hold them.
         sorts: The sort states that belong to these offsets, by partition and offset.
     """
 
@@ -73,38 +76,84 @@ class ReplayCheckpoint(NamedTuple):
     sorts: Mapping[tuple[Partition, int], SortState] = MappingProxyType({})
 
 
-def encode_checkpoint(checkpoint: ReplayCheckpoint) -> bytes:
-    """Encode a checkpoint as a record value."""
-    inputs = {partition: index for index, partition in enumerate(checkpoint.offsets)}
-    watermark_keys = [(task, feeds) for task, each in checkpoint.reached.items() for feeds in each]
-    key_indexes = {key: index for index, key in enumerate(watermark_keys)}
-    document = {
+def encode_checkpoint(checkpoint: ReplayCheckpoint, commit: object = None) -> bytes:
+    """Encode a checkpoint as a record value. For ``commit``, see `encode_commit_record`."""
+    document: dict[str, object] = {
         "version": _VERSION,
         "at_ms": checkpoint.at_ms,
         "program": checkpoint.program,
         "topics": checkpoint.topics,
         "offsets": [[*partition, offset] for partition, offset in checkpoint.offsets.items()],
         "tables": [[*partition, offset] for partition, offset in checkpoint.tables.items()],
-        "reached": [
-            [*task, [[sorted(feeds), at_ms] for feeds, at_ms in each.items()]]
-            for task, each in checkpoint.reached.items()
-        ],
-        "steps": [
-            [
-                step.at_ms - checkpoint.at_ms,
-                [[inputs[p], at] for p, at in step.offsets.items() if p in inputs],
-                [
-                    [key_indexes[task, feeds], at_ms]
-                    for task, each in step.reached.items()
-                    for feeds, at_ms in each.items()
-                    if (task, feeds) in key_indexes
-                ],
-            ]
-            for step in checkpoint.steps
-        ],
+        "reached": _encode_watermarks(checkpoint.reached),
+        "steps": [],
     }
-    sorts = [[*partition, state.encode()] for (partition, _), state in checkpoint.sorts.items()]
-    return zlib.compress(orjson.dumps({**document, "sorts": sorts} if sorts else document), 1)
+    if checkpoint.sorts:
+        document["sorts"] = [[*at, state.encode()] for (at, _), state in checkpoint.sorts.items()]
+    if commit is not None:
+        document["commit"] = commit
+    return zlib.compress(orjson.dumps(document), 1)
+
+
+def encode_commit_record(commit: ReplayCheckpoint) -> tuple[bytes, bytes]:
+    """Return the key and value for the ``steps`` and ``sorts`` of one transaction."""
+    steps = [
+        [
+            [[*each, step.begins[each], offset] for each, offset in step.offsets.items()],
+            _encode_watermarks(step.reached),
+        ]
+        for step in commit.steps
+    ]
+    return b"%d" % commit.at_ms, encode_checkpoint(commit, steps)
+
+
+def decode_commit_record(
+    value: bytes,
+) -> tuple[list[ReplayStep], dict[tuple[Partition, int], SortState]]:
+    """Return the steps and the sort states of one transaction."""
+    document = _decode_document(value)
+    steps = [
+        ReplayStep(
+            document["at_ms"],
+            {Partition(topic, number): offset for topic, number, _, offset in offsets},
+            _decode_watermarks(reached),
+            {Partition(topic, number): begin for topic, number, begin, _ in offsets},
+        )
+        for offsets, reached in document["commit"]
+    ]
+    return steps, _decode_sorts(document)
+
+
+def _encode_watermarks(reached: WatermarksByTask) -> list[Any]:
+    return [
+        [*task, [[sorted(feeds), at_ms] for feeds, at_ms in each.items()]]
+        for task, each in reached.items()
+    ]
+
+
+def _decode_watermarks(rows: Iterable[Any]) -> WatermarksByTask:
+    return {
+        TaskId(count, number): {frozenset(feeds): watermark_ms for feeds, watermark_ms in each}
+        for count, number, each in rows
+    }
+
+
+def _decode_sorts(document: Any) -> dict[tuple[Partition, int], SortState]:
+    return {
+        (Partition(topic, number), state.position): state
+        for topic, number, text in document.get("sorts", ())
+        for state in [SortState.decode(text)]
+    }
+
+
+def _decode_document(value: bytes) -> Any:
+    document = orjson.loads(zlib.decompress(value))
+    if document["version"] != _VERSION:
+        raise DataAtRisk(
+            "This application's state history was written by a later version of onceflow. Nothing "
+            "was changed. Upgrade onceflow to that version or a newer one."
+        )
+    return document
 
 
 def decode_checkpoint(value: bytes) -> ReplayCheckpoint:
@@ -113,18 +162,10 @@ def decode_checkpoint(value: bytes) -> ReplayCheckpoint:
     Raises:
         DataAtRisk: A later version of onceflow wrote the checkpoint.
     """
-    document = orjson.loads(zlib.decompress(value))
-    if document["version"] != _VERSION:
-        raise DataAtRisk(
-            "This application's state history was written by a later version of onceflow. Nothing "
-            "was changed. Upgrade onceflow to that version or a newer one."
-        )
+    document = _decode_document(value)
     offsets = _decode_offsets(document["offsets"])
     partitions, at_ms = [*offsets], document["at_ms"]
-    now = {
-        TaskId(count, number): {frozenset(feeds): watermark_ms for feeds, watermark_ms in each}
-        for count, number, each in document["reached"]
-    }
+    now = _decode_watermarks(document["reached"])
     watermark_keys = [(task, feeds) for task, each in now.items() for feeds in each]
 
     def decode_watermarks(moved: Iterable[tuple[int, int]]) -> WatermarksByTask:
@@ -149,11 +190,7 @@ def decode_checkpoint(value: bytes) -> ReplayCheckpoint:
             )
             for ago_ms, moved, moved_watermarks in document["steps"]
         ],
-        {
-            (Partition(topic, number), state.position): state
-            for topic, number, text in document.get("sorts", ())
-            for state in [SortState.decode(text)]
-        },
+        _decode_sorts(document),
     )
 
 
@@ -172,12 +209,14 @@ class ReplayStartPosition(NamedTuple):
         offsets: The offset of each input partition.
         tables: The changelog offsets that mark the state of the tables.
         reached: The watermarks of the tables, by task.
+        times_ms: The time of the checkpoint of each input partition and each task.
     """
 
     at_ms: int
     offsets: Mapping[Partition, int]
     tables: Mapping[Partition, int]
     reached: WatermarksByTask
+    times_ms: Mapping[Partition | TaskId, int]
 
 
 def find_replay_start(
@@ -190,65 +229,19 @@ def find_replay_start(
     """
     offsets, tables = dict[Partition, int](), dict[Partition, int]()
     reached: dict[TaskId, Mapping[frozenset[str], int]] = {}
-    recorded_ms = dict[Partition, int]()
+    times_ms = dict[Partition | TaskId, int]()
     for checkpoint in sorted(checkpoints, key=_time_sort_key):
         if checkpoint.at_ms <= timestamp_ms:
-            recorded_ms.update(dict.fromkeys(checkpoint.offsets, checkpoint.at_ms))
+            times_ms |= dict.fromkeys((*checkpoint.offsets, *checkpoint.reached), checkpoint.at_ms)
             offsets.update(checkpoint.offsets)
             tables.update(checkpoint.tables)
             reached.update(checkpoint.reached)
-    return ReplayStartPosition(
-        min(recorded_ms.values(), default=timestamp_ms), offsets, tables, reached
-    )
+    oldest_ms = min((times_ms[each] for each in offsets), default=timestamp_ms)
+    return ReplayStartPosition(oldest_ms, offsets, tables, reached, times_ms)
 
 
-def _time_sort_key(timed: ReplayCheckpoint | ReplayStep) -> int:
-    return timed.at_ms
-
-
-def plan_replay_steps(
-    checkpoints: Iterable[ReplayCheckpoint], start: ReplayStartPosition, until_ms: int
-) -> Iterator[ReplayStep]:
-    """Yield the steps of a point-in-time replay from ``start`` to ``until_ms``, in time order.
-
-    Each step holds the offsets and watermarks that the replay advances to next. A task can
-    have several watermarks. If one of them advances, the step lists all of them.
-    """
-    steps = [
-        step
-        for checkpoint in checkpoints
-        # The checkpoint itself crosses a gap before its first step.
-        for step in (
-            *checkpoint.steps,
-            ReplayStep(checkpoint.at_ms, checkpoint.offsets, checkpoint.reached),
-        )
-        if step.at_ms <= until_ms
-    ]
-    offsets, reached = dict(start.offsets), dict(start.reached)
-    merged, tasks = ReplayStep(0, {}, {}), set[int]()
-    for step in sorted(steps, key=_time_sort_key):
-        moved = {p: at for p, at in step.offsets.items() if p in offsets and at > offsets[p]}
-        watermarks = {
-            task: {**reached[task], **each}
-            for task, each in step.reached.items()
-            if task in reached and not each.items() <= reached[task].items()
-        }
-        if not moved and not watermarks:
-            continue
-        offsets.update(moved)
-        reached.update(watermarks)
-        numbers = {partition.number for partition in moved} | {task.number for task in watermarks}
-        # Consecutive steps are merged as long as they have no task in common.
-        if tasks & numbers:
-            yield merged
-            merged = ReplayStep(0, {}, {})
-            tasks.clear()
-        merged = ReplayStep(
-            step.at_ms, {**merged.offsets, **moved}, {**merged.reached, **watermarks}
-        )
-        tasks |= numbers
-    if tasks:
-        yield merged
+def _time_sort_key(checkpoint: ReplayCheckpoint) -> int:
+    return checkpoint.at_ms
 
 
 def encode_reset_checkpoint(at_ms: int) -> bytes:
@@ -322,30 +315,6 @@ def find_time_of_offset(
         if positions_of(checkpoint).get(partition, -1) >= offset
     )
     return min(times_ms, default=None)
-
-
-def find_checkpoint_gap_range(
-    checkpoints: Iterable[ReplayCheckpoint], from_ms: int, until_ms: int
-) -> tuple[int, int] | None:
-    """Return the time range that covers the gaps in the replay checkpoints, or None.
-
-    A checkpoint normally lists every transaction since the previous checkpoint. If a worker
-    crashes, some transactions may never be listed. This leaves a *gap*: a partition's offset is
-    higher than in the previous checkpoint, although no listed transaction read that partition.
-
-    Only gaps that overlap the period from ``from_ms`` to ``until_ms`` count. The result runs
-    from the start of the first gap to the end of the last gap, in milliseconds.
-    """
-    last: dict[Partition, ReplayCheckpoint] = {}
-    gaps: list[tuple[int, int]] = []
-    for checkpoint in sorted(checkpoints, key=_time_sort_key):
-        stepped = {partition for step in checkpoint.steps for partition in step.offsets}
-        for partition, offset in checkpoint.offsets.items():
-            before, last[partition] = last.get(partition, checkpoint), checkpoint
-            has_jumped = partition not in stepped and offset > before.offsets[partition]
-            if has_jumped and before.at_ms < until_ms and from_ms <= checkpoint.at_ms:
-                gaps.append((before.at_ms, checkpoint.at_ms))
-    return (min(gaps)[0], max(end_ms for _, end_ms in gaps)) if gaps else None
 
 
 def match_recorded_watermarks(

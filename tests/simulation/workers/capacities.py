@@ -24,7 +24,6 @@ _COUNTS = {
     "engine.adapter.repartition": "_RECORDS_PER_TURN",
     "engine.adapter.stream": "_RECORDS_PER_TIME_CHECK",
     "engine.metadata.cross_version_dead_letters": "_FAILURES_PER_RECORD",
-    "engine.commit.replay_checkpointer": "_MOVES_MAX",
     "engine.delivery.outbox_dead_letters": "OUTBOX_UNTOLD_MAX",
     "engine.delivery.outbox_applier": "OUTBOX_POLL_RECORDS",
     "engine.delivery.sighting_check": "EXCHANGES_MAX",

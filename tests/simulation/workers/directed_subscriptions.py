@@ -280,7 +280,7 @@ def checkpoint_after_late_subscription(simulation: Simulation) -> None:
     for number in range(20):
         simulation.kafka.append("a", None, b"%d" % number, partition=number % 2)
         simulation.sleep(10)
-    last = simulation.kafka.records(replay_checkpoint_topic(APP_ID))[-1]
+    last = [e for e in simulation.kafka.records(replay_checkpoint_topic(APP_ID)) if not e.key][-1]
     topics = {each.topic for each in decode_checkpoint(last.value).offsets}
     if not any("repartition" in each for each in topics):
         simulation.report_problem("checkpoint lacks a topic", str(topics))

@@ -337,9 +337,7 @@ class KafkaTransactionRunner:
                 build_manifest_record(upgrade.manifest),
             ):
                 due.append((backup.topic, record.value, record.key, 0))
-        is_release = pending is not None and pending.kind is TransactionPurpose.RELEASE
-        if (checkpoint := self.checkpointer.take_checkpoint_if_due(is_last=is_release)) is not None:
-            due.append((self.checkpointer.topic, checkpoint, None, 0))
+        due += self._build_history_records(effect, pending and pending.kind)
         if is_claim:
             due += [
                 entry for join in self.state_registry.table_joins for entry in join.backfill_records
@@ -350,6 +348,26 @@ class KafkaTransactionRunner:
             except ProducerFull:
                 transaction.flush(FLUSH_S_MAX)
                 transaction.produce(*record)
+
+    def _build_history_records(
+        self, effect: fx.CommitTransaction, purpose: TransactionPurpose | None
+    ) -> list[tuple[str, bytes, bytes | None, int]]:
+        """Return the checkpoint and the commit record for point-in-time replay that are due."""
+        checkpointer = self.checkpointer
+        checkpoint = checkpointer.take_checkpoint_if_due(
+            is_last=purpose is TransactionPurpose.RELEASE
+        )
+        commit = checkpointer.build_commit_record(
+            effect.offsets,
+            self.inbox.machine.committed_offsets,
+            has_records=purpose is TransactionPurpose.RECORDS,
+        )
+        records: list[tuple[bytes | None, bytes]] = (
+            [] if checkpoint is None else [(None, checkpoint)]
+        )
+        if commit is not None:
+            records.append(commit)
+        return [(checkpointer.topic, value, key, 0) for key, value in records]
 
     def _describe_worker(self) -> WorkerEndpoint:
         """Return this worker's name, URLs and changelog topics, for routing queries."""

@@ -1,11 +1,11 @@
-"""Writes the checkpoints for point-in-time replay, if ``state_history`` is set.
+"""Writes the checkpoints and commit records for point-in-time replay, if ``state_history`` is set.
 
 `decisions.replay_checkpoints` defines what a checkpoint contains. A checkpoint describes the
 state after one transaction, including the end offsets of the changelogs. These offsets are
 known only after the commit, so the checkpoint is written in the next transaction.
 
-Checkpoints are written periodically, and also as soon as the worker's partitions change. A
-rebalance therefore leaves only a small gap in the history.
+Checkpoints are written periodically, and also as soon as the worker's partitions change. Each
+transaction writes its own commit record, so neither a crash nor a rebalance leaves a gap.
 
 This module also makes Kafka retain the data that a replay needs. Changelog records are not
 compacted until they are older than ``state_history``. Records of repartition topics are deleted
@@ -23,12 +23,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from onceflow.decisions.commit.copartition import group_by_task
+from onceflow.decisions.commit.offset_metadata_codec import parse_marker
 from onceflow.decisions.order.sort_state import SortState
 from onceflow.decisions.replay_checkpoints import (
     ReplayCheckpoint,
     ReplayStep,
     decode_checkpoint,
     encode_checkpoint,
+    encode_commit_record,
     oldest_checkpointed_offsets,
 )
 from onceflow.engine.clients.topic_creation import COMPACTION_LAG_CONFIG, TopicCreationPlan
@@ -45,6 +47,7 @@ from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 
 if TYPE_CHECKING:
+    from onceflow.decisions.commit.state_machine_effects import PositionToCommit
     from onceflow.engine.clients.kafka_clients import KafkaClients
     from onceflow.engine.clients.offset_backup import OffsetBackup
     from onceflow.engine.clients.topic_creation import TopicCreator
@@ -57,14 +60,7 @@ log = EventLogger(__name__)
 CHECKPOINT_INTERVAL_MS: Final = 30_000
 """The interval between the checkpoints for point-in-time replay.
 
-A replay can start only at a checkpoint. If a worker is killed, the transactions after its last
-checkpoint may be missing from a replay.
-"""
-
-_MOVES_MAX: Final = 20_000
-"""The number of changes above which a point-in-time replay checkpoint is written early.
-
-A change is a new offset or watermark. This many changes take about 100 kB in the checkpoint.
+A replay can start only at a checkpoint.
 """
 
 _OLDEST_LOOKUP_S: Final = 600.0
@@ -151,7 +147,7 @@ def _get_import_root(file: Path) -> Path:
 
 
 class ReplayCheckpointer(EpochListener):
-    """Tracks a worker's commits, and encodes them as checkpoints for point-in-time replay."""
+    """Tracks a worker's commits, and encodes them for point-in-time replay."""
 
     def __init__(
         self,
@@ -173,23 +169,20 @@ class ReplayCheckpointer(EpochListener):
         self._tasks = tasks
         self._sort_states = sort_states
         self._sorts: dict[tuple[Partition, int], SortState] = {}
-        """The committed sort states since the last checkpoint."""
+        """The committed sort states at the last commit."""
         self._has_begun = self._is_enabled = False
         self._raised_s = 0.0
         self._source_hash = self._lag_problem = ""
-        self._steps: list[ReplayStep] = []
-        self._moves = 0
+        self._committing_ms = 0
+        """The time in the commit record of the latest transaction. It never repeats."""
         self._last_commit: tuple[int, Mapping[Partition, int]] = (0, {})
         """The wall-clock time and the input offsets of the last committed transaction."""
         self._topics = self._checkpointed_topics = offset_backup.topics
         """The topics at the last commit and checkpoint. A pattern's topic may be recreated."""
         self._last_checkpoint: tuple[int, Mapping[Partition, int]] = (0, {})
         """The time and offsets of the last checkpoint."""
-        self._taken: int | None = None
-        """The number of replay steps in the pending checkpoint; None if no checkpoint is pending.
-
-        When the checkpoint is committed, these steps are removed from ``_steps``.
-        """
+        self._is_taken = False
+        """Whether the open transaction has a checkpoint."""
         self._oldest: tuple[float, Mapping[Partition, int]] = (float("-inf"), {})
 
     async def enable_history(self) -> None:
@@ -274,63 +267,83 @@ class ReplayCheckpointer(EpochListener):
             or offsets.keys() != self._last_checkpoint[1].keys()
             or self._topics != self._checkpointed_topics
             or wall_ms() - self._last_checkpoint[0] >= CHECKPOINT_INTERVAL_MS
-            or self._moves > _MOVES_MAX
         )
         if not (offsets and is_due):
             return None
-        self._taken = len(self._steps)
+        self._is_taken = True
         return self._encode_checkpoint(at_ms, offsets)
+
+    def build_commit_record(
+        self,
+        positions: Mapping[Partition, PositionToCommit],
+        committed: Mapping[Partition, int],
+        *,
+        has_records: bool,
+    ) -> tuple[bytes, bytes] | None:
+        """Return the key and value that record the open transaction; None if it changes nothing.
+
+        It moves the offsets from ``committed`` to ``positions``. This method runs outside the
+        event loop.
+        """
+        if not self._is_enabled or self._context.upgrade_policy.frozen_tables:
+            return None
+        at_ms = self._committing_ms = max(wall_ms(), self._committing_ms + 1)
+        begins = {
+            p: committed[p]
+            for p, at in positions.items()
+            if committed.get(p, at.offset) != at.offset
+        }
+        before: dict[TaskId, Mapping[frozenset[str], int]] = {}
+        after: dict[TaskId, Mapping[frozenset[str], int]] = {}
+        for task in [*self._tasks.open.values()]:  # the event loop may open others meanwhile
+            current = task.watermarks.table_watermarks
+            if current != task.checkpointed:  # A takeover or an uncommitted epoch advanced them.
+                before[task.id] = current
+            if (pending := task.pending) is not None and pending.table_watermarks != current:
+                after[task.id] = pending.table_watermarks
+        if not (has_records or begins or before or after):
+            return None
+        offsets = {each: positions[each].offset for each in begins}
+        steps = [ReplayStep(at_ms, offsets, after, begins)]
+        if before:  # The empty range of offsets lets a replay cross a gap before the watermarks.
+            steps.insert(0, ReplayStep(at_ms, begins, before, begins))
+        sorts = {
+            (each, marker.sort.position): marker.sort
+            for each, at in positions.items()
+            if (marker := parse_marker(at.metadata)) and marker.sort
+        }
+        # A reader that takes this record for a checkpoint must see no change of a pattern's topics.
+        topics = {
+            name: (at.topic_id, at.partition_count)
+            for name, at in self._offset_backup.topics.items()
+            if self._context.topology.find_patterns(name)
+        }
+        return encode_commit_record(
+            ReplayCheckpoint(at_ms, self._source_hash, topics, {}, {}, {}, steps, sorts)
+        )
 
     def on_commit(self, ended: EpochEnded) -> None:
         """Remember the committed offsets and watermarks for the next replay checkpoint."""
         if not self._is_enabled:
             return
-        if (
-            self._context.upgrade_policy.frozen_tables
-        ):  # Replaying the input would not explain copied entries.
-            self._steps, self._moves, self._taken = [], 0, None
+        was_taken = self._is_taken
+        self._is_taken = False
+        if self._context.upgrade_policy.frozen_tables:  # The input does not explain their entries.
             self._last_commit = self._last_checkpoint = 0, {}
             return
-        if self._taken is not None:
-            del self._steps[: self._taken]
-            self._sorts = {}
-            self._last_checkpoint, self._moves, self._taken = self._last_commit, 0, None
+        if was_taken:
+            self._last_checkpoint = self._last_commit
             self._checkpointed_topics = self._topics
-        self._last_commit = wall_ms(), ended.offsets
+        self._last_commit = self._committing_ms, ended.offsets
         self._topics = self._offset_backup.topics
-        self._sorts |= {(each, at.position): at for each, at in self._sort_states.items()}
-        self._add_epoch_steps(self._last_commit[0], ended)
+        self._sorts = {(each, at.position): at for each, at in self._sort_states.items()}
+        for task in self._tasks.open.values():
+            task.checkpointed = (task.pending or task.watermarks).table_watermarks
 
     def on_abort(self, ended: EpochEnded) -> None:
-        """Treat any checkpoint in the aborted transaction as not written.
-
-        The checkpoint's data is kept, so that the next checkpoint includes it.
-        """
+        """Treat any checkpoint in the aborted transaction as not written."""
         del ended
-        self._taken = None
-
-    def _add_epoch_steps(self, at_ms: int, ended: EpochEnded) -> None:
-        """Remember how far a committed transaction advanced the offsets and watermarks.
-
-        The progress is kept as `ReplayStep` entries, which go into the next replay checkpoint.
-        ``at_ms`` is the time of the commit.
-        """
-        before: dict[TaskId, Mapping[frozenset[str], int]] = {}
-        after: dict[TaskId, Mapping[frozenset[str], int]] = {}
-        for task in self._tasks.open.values():
-            if (
-                task.watermarks.table_watermarks != task.checkpointed
-            ):  # an uncommitted epoch advanced the watermarks
-                before[task.id] = task.checkpointed = task.watermarks.table_watermarks
-            if task.pending is not None and task.pending.table_watermarks != task.checkpointed:
-                after[task.id] = task.checkpointed = task.pending.table_watermarks
-        offsets = {at.partition: ended.offsets.get(at.partition, 0) for at in ended.inputs}
-        # Watermarks that advanced before this transaction are replayed as a separate step.
-        if before:
-            self._steps.append(ReplayStep(at_ms, {}, before))
-        if offsets or after:
-            self._steps.append(ReplayStep(at_ms, offsets, after))
-        self._moves += len(offsets) + len(before) + len(after)
+        self._is_taken = False
 
     def _encode_checkpoint(self, at_ms: int, committed: Mapping[Partition, int]) -> bytes:
         """Encode this worker's offsets and watermarks as a point-in-time replay checkpoint.
@@ -356,7 +369,7 @@ class ReplayCheckpointer(EpochListener):
         reached = {task.id: task.checkpointed for task in tasks}
         return encode_checkpoint(
             ReplayCheckpoint(
-                at_ms, self._source_hash, topics, offsets, tables, reached, self._steps, self._sorts
+                at_ms, self._source_hash, topics, offsets, tables, reached, (), self._sorts
             )
         )
 
@@ -380,7 +393,10 @@ class ReplayCheckpointer(EpochListener):
             reader.skips_deleted = True
             for runs in poll_until_end(reader):
                 checkpoints = [
-                    decode_checkpoint(cast("bytes", value)) for run in runs for value in run.values
+                    decode_checkpoint(cast("bytes", value))
+                    for run in runs
+                    for key, value in zip(run.keys, run.values, strict=True)
+                    if key is None
                 ]
                 found = oldest_checkpointed_offsets(checkpoints) | found
                 if partitions <= found.keys():

@@ -10,11 +10,12 @@ whether a fatal error ends the process.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Hashable, Mapping
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Protocol
 
 from onceflow.environment import env
+from onceflow.kafka.records import RecordRun
 from onceflow.limits import ORDER_AHEAD_MS_MAX
 from onceflow.settings import ShadowCalls
 
@@ -61,6 +62,16 @@ class Clock:
         return self.wall_ms() + ORDER_AHEAD_MS_MAX, self.wall_ms() + tolerance_ms
 
 
+class RecordedCallbackFailures(Protocol):
+    """The callbacks and rows that a replay leaves out. ``identity`` is the same in each attempt."""
+
+    def has_row(self, row: RecordRun, identity: Hashable, *, has_exact_time: bool) -> bool: ...
+
+    def has_call(
+        self, table: str, key: bytes, stored: bytes | None, identity: Hashable
+    ) -> bool: ...
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RunMode:
     """What a host may change in the engine's behaviour. The defaults are those of a worker.
@@ -90,6 +101,7 @@ class RunMode:
         reads_close_times: Whether the metadata says how far windows with ``expires=`` are closed.
         has_peers: Whether other workers may have the partitions that this one lacks.
         recorded_watermarks: Replaces the computation of the tables' watermarks.
+        recorded_failures: Tells which callbacks and rows the original run has dead-lettered.
         on_repeated_call: If set, the records were processed before, so an external call would be a
             duplicate. The function gets the error of a blocked call, and must stop the run.
     """
@@ -116,6 +128,7 @@ class RunMode:
     reads_close_times: bool = True
     has_peers: bool = True
     recorded_watermarks: RecordedWatermarks | None = None
+    recorded_failures: RecordedCallbackFailures | None = None
     on_repeated_call: Callable[[ConfigError], None] | None = None
 
 
@@ -198,6 +211,7 @@ def build_try_mode(test: RunMode) -> RunMode:
 def build_replay_mode(
     test: RunMode,
     recorded_watermarks: RecordedWatermarks,
+    recorded_failures: RecordedCallbackFailures,
     on_repeated_call: Callable[[ConfigError], None],
     *,
     is_whole: bool,
@@ -220,5 +234,6 @@ def build_replay_mode(
         follows_global_tables=False,  # Replicas stay at the start; lookups find changes in tasks.
         reads_close_times=False,  # They describe the present.
         recorded_watermarks=recorded_watermarks,  # The same records must be late.
+        recorded_failures=recorded_failures,  # They never took effect.
         on_repeated_call=on_repeated_call,  # The original run has made the calls.
     )

@@ -172,6 +172,9 @@ class CallbackRowWriter(EpochListener):
                 partition, [NO_OFFSET], [key], [row.value], times_ms, [row.headers], 0, 0
             )
             row_id = CallbackRowId(*call, self._positions[call])
+            recorded = self.failures.context.mode.recorded_failures
+            if recorded and recorded.has_row(run, (row_id, *times_ms), has_exact_time=not is_wall):
+                continue
             batch = CallbackRowBatch(run, callback, agent.name, row_id)
             record = RecordEvent(topic, batch, 0, row.decode())
             token = current_event_ref.set(CurrentRecordWeakRef(record))

@@ -399,9 +399,13 @@ class WindowAndTimerCallbackRunner:
         source = None
         is_observed = table.name in self.skipped.evidence.observers
         invoke = self._invoke_observed_callback if is_observed else self._invoke_callback
+        may_skip = self.context.mode.recorded_failures is not None
         for arguments, timestamp_ms, due_ms in calls:
             self.call_count += 1
-            if not (self.skipped.failed and await self._skip_if_failed(table, part, arguments)):
+            if not (
+                (self.skipped.failed or may_skip)
+                and await self._skip_if_failed(table, part, arguments)
+            ):
                 source = source or self._choose_partition_for_callback(table, part)
                 partition, topic = source
                 # Only a topic's first use of a table is reported, and sinks use another topic.
@@ -474,8 +478,11 @@ class WindowAndTimerCallbackRunner:
     async def _skip_if_failed(
         self, table: StoredTable, part: TablePartition, arguments: WindowOrTimerCallbackArgs
     ) -> bool:
-        """Return whether a call is skipped, because it failed in an earlier attempt."""
+        """Return whether a call is skipped, because it failed in an earlier attempt or run."""
         target = arguments.identify(table.name, part.number)
+        recorded = self.context.mode.recorded_failures
+        if recorded and recorded.has_call(table.name, arguments.text, arguments.row, target):
+            return True
         is_skipped = self.skipped.skip_if_failed_before(target)
         error = self.skipped.diverted.get(target) if is_skipped else None
         if isinstance(error, ClosedWindowError) and error.set_aside:

@@ -36,7 +36,7 @@ class Task:
         taken_over_ms: the Unix time at which this worker restored the watermarks.
         resumed_empty_ms: when each partition was last resumed before its first record.
         sender_limits_ms: the last `Progress.limit_ms` of each input partition.
-        checkpointed: the table watermarks last recorded in a checkpoint for
+        checkpointed: the table watermarks last recorded in the state history for
             ``onceflow replay``; see `commit.replay_checkpointer`.
         read: the watermarks that the task has reached by reading its input. In a commit,
             they normally equal ``pending``. At the end of a bounded run, ``pending`` is

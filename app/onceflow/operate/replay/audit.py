@@ -15,6 +15,7 @@ from typing import Any
 
 from onceflow.decisions.replay_checkpoints import find_replay_start
 from onceflow.engine.runtime.runtime import get_runtime
+from onceflow.engine.stores.table_base import StoredTable
 from onceflow.engine.tables.row_decoders import iter_key_encodings
 from onceflow.operate.replay.finished_records import list_key_orders
 from onceflow.operate.replay.runner import ReplayRequest, ReplayRunner
@@ -38,7 +39,8 @@ class AuditResult:
         unsteady: the tables that cannot be recomputed reliably. They are left out of
             ``differences``. Such a table may be nondeterministic, for example because it
             depends on the order of several inputs. Or it may have a compacted input topic, a
-            wall-clock TTL, or a due callback that the workers had not run yet.
+            wall-clock TTL, a due callback that the workers had not run yet, or a watermark and
+            a gap in the history.
     """
 
     from_ms: int
@@ -111,6 +113,7 @@ async def run_state_audit(
         differences = tuple(each for each in differences if each.table not in marks)
         uncertain = _find_tables_with_compacted_input(app, replay) | compared.unfinished
         uncertain |= _find_tables_that_depend_on_turns(app, replay, marks)
+        uncertain |= _find_tables_that_depend_on_commits(app) if replay.gaps else set[str]()
         unsteady = tuple(sorted({each.table for each in differences} & uncertain))
         differences = tuple(each for each in differences if each.table not in unsteady)
         changed = decode_changed_entries(app, replay.log.changed)
@@ -141,6 +144,15 @@ def _find_tables_that_depend_on_turns(app: Any, replay: ReplayRunner, marks: set
             ):
                 found.update(each.name for each in used)
     return found
+
+
+def _find_tables_that_depend_on_commits(app: Any) -> set[str]:
+    """Return the tables that a gap in the history can change, by making other records late."""
+    runtime = get_runtime(app)
+    timed = [each for each in runtime.state_registry.list_state_sources() if each.follows_clock]
+    tables = [each for each in timed if isinstance(each, StoredTable)]
+    used = [each for table in tables for each in runtime.graph.find_tables_used_by_callback(table)]
+    return {each.name for each in (*timed, *used)}
 
 
 def _find_tables_with_compacted_input(app: Any, replay: ReplayRunner) -> set[str]:

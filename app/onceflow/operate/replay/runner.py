@@ -10,13 +10,12 @@ reads the original records of such topics, so that each task gets exactly its or
 *whole* replay recomputes the intermediate topics instead, because changed code may send different
 records.
 
-Records that were originally dead-lettered are skipped.
+Whatever was originally dead-lettered is skipped; see `recorded_failures`.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
 from collections.abc import AsyncIterator, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, closing
 from dataclasses import dataclass
@@ -28,11 +27,10 @@ from typing import Any, Final, NamedTuple, Self
 from onceflow.decisions.replay_checkpoints import (
     ReplayStartPosition,
     ReplayStep,
-    find_checkpoint_gap_range,
     find_replay_start,
     match_recorded_watermarks,
-    plan_replay_steps,
 )
+from onceflow.decisions.replay_steps import ReplayPeriod, find_history_gaps, plan_replay_steps
 from onceflow.engine.clients.record_id_prefixes import set_record_id_prefixes
 from onceflow.engine.context.run_mode import (
     DEBUGGER_TIMEOUT_S,
@@ -44,22 +42,19 @@ from onceflow.engine.event_time.ttl_cutoff import get_ttl_ms
 from onceflow.engine.execution.batch_slicing import slice_record_run
 from onceflow.engine.execution.external_call_guard import find_unguardable_drivers
 from onceflow.engine.execution.timestamp_extraction import assign_event_times
-from onceflow.engine.failures.dead_letters import NO_OFFSET, iter_agent_dead_letters
 from onceflow.engine.metadata.first_topic_ids import find_first_topic_ids
-from onceflow.engine.metadata.values import Fingerprint
 from onceflow.engine.ordering.initial_loads import read_replayed_load
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.runtime.topology_description import TopicRole, describe_topology
 from onceflow.engine.serde.schema_codec import use_json_for_schemas
+from onceflow.engine.stores.window_expiry import ExpiryTimeSource
 from onceflow.engine.tables.row_decoders import decode_for_display, iter_key_encodings
 from onceflow.errors import ConfigError, OnceflowError
 from onceflow.ids import Partition, TaskId
 from onceflow.kafka.admin import KafkaAdmin
-from onceflow.kafka.changelog_reader import read_to_end
 from onceflow.kafka.partitioner import partition_for
 from onceflow.kafka.records import RecordRun
 from onceflow.observe.health import TaskState
-from onceflow.operate.dlq.dead_letters import parse_dead_letters
 from onceflow.operate.records.in_memory_app_runner import (
     DecodedDeadLetter,
     DecodedOutputRecord,
@@ -74,6 +69,7 @@ from onceflow.operate.replay.point_in_time_topics import (
     RecordedInputReader,
     ReplayLog,
 )
+from onceflow.operate.replay.recorded_failures import RecordedFailures
 from onceflow.operate.replay.recorded_order import RecordedSorts, interleave_by_time
 from onceflow.operate.replay.state_history import StateHistory
 from onceflow.testing import TopologyDriver
@@ -81,9 +77,6 @@ from onceflow.text_sanitizing import format_timestamp
 
 _STALL_CHECK_INTERVAL_S: Final = 0.25
 """The number of seconds between two checks for agents that make no progress."""
-
-_CLOCK_SKEW_MAX_MS: Final = 60_000
-"""The assumed maximum clock skew between machines."""
 
 
 class ReplayedInputRecord(NamedTuple):
@@ -112,6 +105,8 @@ class ReplayRequest:
             the topics that the application both writes and reads.
         is_reversed: whether the input topics are processed in reverse order within each commit.
         with_calls: whether agents may call external services.
+        ends_at_checkpoints: whether each task stops at its last checkpoint in the period, for which
+            the stored state is known.
     """
 
     from_ms: int
@@ -120,6 +115,7 @@ class ReplayRequest:
     is_whole: bool = False
     is_reversed: bool = False
     with_calls: bool = False
+    ends_at_checkpoints: bool = False
 
 
 class _ReplayTopologyDriver(TopologyDriver):
@@ -132,16 +128,19 @@ class _ReplayTopologyDriver(TopologyDriver):
         log: ReplayLog,
         request: ReplayRequest,
         watermarks: RecordedWatermarks,
+        failures: RecordedFailures,
     ) -> None:
         super().__init__(app, directory, settle_s=DEBUGGER_TIMEOUT_S)
         self._log = self._replay_log = log
         self._request, self._watermarks = request, watermarks
+        self._recorded_failures = failures
         self._error: ConfigError | None = None
 
     def _build_mode(self) -> RunMode:
         return build_replay_mode(
             super()._build_mode(),
             self._watermarks,
+            self._recorded_failures,
             self.abort_replay_with_error,
             is_whole=self._request.is_whole,
             with_calls=self._request.with_calls,
@@ -224,6 +223,7 @@ class ReplayRunner:
         start: the offsets and watermarks at which the replay starts.
         log: the in-memory stand-in for Kafka. It collects the table entries that the replay
             changes.
+        gaps: the gaps of the history that the replay crosses.
         pending_keys: the keys of the replayed records of each pending topic.
     """
 
@@ -245,13 +245,23 @@ class ReplayRunner:
         self.start = self._select_partitions_of_key(
             find_replay_start(history.notes, request.from_ms)
         )
+        end = find_replay_start(history.notes, request.until_ms)
+        self._period = ReplayPeriod(
+            self.start,
+            request.from_ms,
+            request.until_ms,
+            end if request.ends_at_checkpoints else None,
+        )
+        self._steps, self._sort_states = history.decode_steps(self.start, request.until_ms)
+        self.gaps = find_history_gaps(self._steps, self._period)
+        self._failures = RecordedFailures(runtime, self.start)
         self._driver = _ReplayTopologyDriver(
-            app, directory, self.log, request, self._find_recorded_watermarks
+            app, directory, self.log, request, self._find_recorded_watermarks, self._failures
         )
         self._exit_stack = AsyncExitStack()
         self._watermarks: dict[TaskId, Mapping[frozenset[str], int]] = dict(self.start.reached)
         watermarks = chain.from_iterable(
-            checkpoint.reached.values() for checkpoint in history.notes
+            each.reached.values() for each in (*history.notes, *self._steps)
         )
         self._feeds = frozenset(chain.from_iterable(watermarks))
         self._recorded: RecordedInputReader
@@ -294,13 +304,13 @@ class ReplayRunner:
         )
         await self._create_in_memory_topics(recomputed_topics)
         stall_s = runtime.context.settings.record_timeout_s
-        runtime.context.upgrade.left_out = await asyncio.to_thread(self._find_dead_lettered_records)
-        self.log.clock.ahead_ms = self._request.from_ms
+        await asyncio.to_thread(self._failures.read, recomputed_topics)
+        runtime.context.upgrade.left_out = self._failures.records
+        self.log.clock.ahead_ms = self.start.at_ms
         recorded = {
             p: at for p, at in self.start.offsets.items() if p.topic not in recomputed_topics
         }
-        states = {at: state for each in self._history.notes for at, state in each.sorts.items()}
-        self._sorts = RecordedSorts(states, recorded)
+        self._sorts = RecordedSorts(self._sort_states, recorded)
         self._recorded = await asyncio.to_thread(
             RecordedInputReader, self._config, self._sorts.first_offsets
         )
@@ -331,13 +341,14 @@ class ReplayRunner:
         await self._exit_stack.__aexit__(error_type, error, traceback)
 
     def _find_intermediate_topics(self) -> frozenset[str]:
-        """Return the topics that the application both writes and reads."""
+        """Return the topics that the application both writes and reads, except rows topics."""
         between = {TopicRole.REPARTITION, TopicRole.OUTPUT}
-        return frozenset(
+        found = frozenset(
             each.name
             for each in describe_topology(get_runtime(self._app)).topics
             if between & {*each.roles} and TopicRole.SOURCE in each.roles
         ) | frozenset(get_runtime(self._app).context.topology.repartition_topics)
+        return found - self._failures.rows_topics
 
     async def _create_in_memory_topics(self, recomputed_topics: frozenset[str]) -> None:
         """Create the application's topics in memory, with their real partitions and settings.
@@ -368,45 +379,6 @@ class ReplayRunner:
         runtime.upgrade_watcher.key_switch.keys.followed = runtime.history.loaded_metadata
         self.log.set_replay_start(self.start, {**ends, **self.start.tables}, recomputed_topics)
 
-    def _find_dead_lettered_records(
-        self,
-    ) -> dict[Partition, dict[int, set[tuple[str, Fingerprint | None]]]]:
-        """Return the input records that were dead-lettered in the original run.
-
-        The result maps each partition and offset to the agents that failed; see `UpgradeState`.
-        """
-        found = dict[Partition, dict[int, set[tuple[str, Fingerprint | None]]]]()
-        topology = get_runtime(self._app).context.topology
-        for partition, first in asyncio.run(self._find_dlq_start_offsets()).items():
-            for run in chain.from_iterable(
-                runs for runs, _ in read_to_end(self._config, partition, first)
-            ):
-                originals = {e.place: e.original for e in iter_agent_dead_letters("", "", run)}
-                for letter in parse_dead_letters(run):
-                    if (origin := letter.origin) is not None and letter.agent:
-                        source = Partition(origin.topic, origin.partition)
-                        agents = found.setdefault(source, {}).setdefault(origin.offset, set())
-                        is_match = topology.find_patterns(origin.topic)
-                        agents.add((letter.agent, originals[letter.place] if is_match else None))
-        return found
-
-    async def _find_dlq_start_offsets(self) -> dict[Partition, int]:
-        """Return where to start reading each partition of the dead-letter topic.
-
-        That is the offset of the first dead letter written since the start of the replayed period.
-        """
-        topic = get_runtime(self._app).context.dead_letter_topic
-        with closing(KafkaAdmin(self._config)) as admin:
-            count = (
-                found[topic].partition_count
-                if (found := await admin.describe_topics([topic]))
-                else 0
-            )
-            since_ms = self.start.at_ms - _CLOCK_SKEW_MAX_MS
-            times_ms = {Partition(topic, number): since_ms for number in range(count)}
-            firsts = await admin.offsets_for_times(times_ms)
-        return {partition: first for partition, first in firsts.items() if first is not None}
-
     def _find_recorded_watermarks(
         self, task: TaskId, feeds: Collection[frozenset[str]]
     ) -> dict[frozenset[str], int]:
@@ -418,9 +390,18 @@ class ReplayRunner:
         inputs = {partition.topic for partition in self.start.offsets}
         return {n for n in inputs if "compact" in self.log.config(n).get("cleanup.policy", "")}
 
+    def _list_wall_clock_tables(self) -> list[str]:
+        tables = get_runtime(self._app).state_registry.list_tables()
+        timed = {each.name for each in tables if each.kind.time_source is ExpiryTimeSource.WALL}
+        return [
+            str(each.name)
+            for each in self._sources.values()
+            if each.name in timed or (get_ttl_ms(each) is not None and not each.follows_clock)
+        ]
+
     def list_accuracy_warnings(self) -> Iterator[str]:
         """Yield warnings about how the replay may differ from the original run."""
-        checkpoints, request = self._history.notes, self._request
+        request = self._request
         for name, agent in self._app.agents.items():
             if agent.key_order is not None:
                 yield (
@@ -442,43 +423,23 @@ class ReplayRunner:
                 f"The replay lacks any records that compaction has removed from "
                 f"{', '.join(sorted(compacted))}, so its results may differ from the original ones."
             )
-        if by_wall := [
-            str(each.name)
-            for each in self._sources.values()
-            if get_ttl_ms(each) is not None and not each.follows_clock
-        ]:
+        if by_wall := self._list_wall_clock_tables():
             yield (
-                f"The TTL of {', '.join(by_wall)} uses the wall clock, which a replay knows only "
-                "for each commit. Entries may expire earlier or later than they originally did."
+                f"The timers or TTLs of {', '.join(by_wall)} use the wall clock, which a replay "
+                "knows only for each commit. They may be due earlier or later than they "
+                "originally were, mainly while a worker was down."
             )
-        if gap := find_checkpoint_gap_range(checkpoints, request.from_ms, request.until_ms):
+        if self.gaps:
+            from_s = min(each.from_ms for each in self.gaps) / 1000
+            until_s = max(each.step.at_ms for each in self.gaps) / 1000
             yield (
-                f"The state history lacks commits between {format_timestamp(gap[0] / 1000)} and "
-                f"{format_timestamp(gap[1] / 1000)} UTC, because a worker crashed or "
-                "state_history was off. Their input is replayed as one commit at the end of that "
-                "gap."
+                f"The state history may lack commits between {format_timestamp(from_s)} and "
+                f"{format_timestamp(until_s)} UTC, because state_history was off or the workers "
+                "ran an earlier release. All input of such a gap is replayed, as one commit, so "
+                "records that were late may count."
             )
-        yield from self._iter_callback_row_warnings()
-        if request.until_ms > checkpoints[-1].at_ms:
-            yield (
-                f"The state history ends at {format_timestamp(checkpoints[-1].at_ms / 1000)} UTC; "
-                "later input is not replayed."
-            )
-
-    def _iter_callback_row_warnings(self) -> Iterator[str]:
-        """Dead-lettered rows of callbacks have no offset by which a replay could skip them."""
-        rows = Counter(
-            partition.topic
-            for partition, offsets in get_runtime(self._app).context.upgrade.left_out.items()
-            for offset in offsets
-            if offset >= NO_OFFSET
-        )
-        for topic, count in sorted(rows.items()):
-            yield (
-                f"Rows of a callback were dead-lettered during or after this period ({count} of "
-                f"{topic}). The replay does not skip them, and shows a row once more if "
-                "'onceflow dlq replay' has sent it back."
-            )
+        if request.until_ms > (end_ms := self._history.end_ms):
+            yield f"The last recorded commit was at {format_timestamp(end_ms / 1000)} UTC."
 
     async def run_epochs(self) -> AsyncIterator[tuple[int, list[ReplayResult]]]:
         """Replay the input in steps, and yield each step's commit time and results.
@@ -507,19 +468,22 @@ class ReplayRunner:
 
     async def _plan_steps(self) -> AsyncIterator[ReplayStep]:
         """Yield the recorded steps, and one for the records that overtook an unfinished one."""
-        checkpoints, until_ms = self._history.notes, self._request.until_ms
-        for step in plan_replay_steps(checkpoints, self.start, until_ms):
+        is_wall = bool(self._list_wall_clock_tables())
+        for step in plan_replay_steps(self._steps, self._period, follows_wall_clock=is_wall):
             yield step
-        ends = find_replay_start(checkpoints, until_ms).tables
+        until_ms = self._request.until_ms
+        ends = find_replay_start(self._history.notes, until_ms).tables
         self._finished = await asyncio.to_thread(
             read_finished_offsets, self._app, self.start.tables, ends
         )
         if self._finished:
             offsets = {each: max(at) + 1 for each, at in self._finished.items()}
-            yield ReplayStep(min(until_ms, checkpoints[-1].at_ms), offsets, {})
+            yield ReplayStep(min(until_ms, self._history.end_ms), offsets, {})
 
     def _read_commit(self, partition: Partition, position: int) -> list[RecordRun]:
         runs = self._sorts.read_commit(partition, position, self._recorded.read_up_to_offset)
+        if partition.topic in self._failures.rows_topics:
+            runs = [*self._failures.select_rows(runs)]
         if partition in self._finished:
             runs = select_offsets(runs, self._finished[partition])
         if partition.topic in self.pending_keys:

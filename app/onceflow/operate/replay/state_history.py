@@ -21,13 +21,18 @@ from onceflow.decisions.intact_changelog_history import (
     IntactHistoryStart,
     find_intact_history_start,
 )
+from onceflow.decisions.order.sort_state import SortState
 from onceflow.decisions.replay_checkpoints import (
     ReplayCheckpoint,
+    ReplayStartPosition,
+    ReplayStep,
     decode_checkpoint,
+    decode_commit_record,
     find_time_of_offset,
     latest_checkpoints_of_table,
     latest_compatible_checkpoints,
 )
+from onceflow.decisions.replay_steps import list_recorded_steps
 from onceflow.engine.commit.replay_checkpointer import (
     COMPACTION_LAG_CONFIG,
     describe_compaction_lag_problem,
@@ -90,12 +95,36 @@ class StateHistory(NamedTuple):
         limits: the times before which the history is unusable, each with a reason. The usable
             history starts at the latest of these times.
         configs: the configuration of each changelog topic.
+        commits: the time and the encoded value of each commit record.
     """
 
     notes: Sequence[ReplayCheckpoint]
     noted: int
     limits: Sequence[HistoryStartLimit]
     configs: Mapping[str, Mapping[str, str]]
+    commits: Sequence[tuple[int, bytes]]
+
+    @property
+    def end_ms(self) -> int:
+        """The time of the last recorded commit."""
+        return max(chain([self.notes[-1].at_ms], (at_ms for at_ms, _ in self.commits)))
+
+    def decode_steps(
+        self, start: ReplayStartPosition, until_ms: int
+    ) -> tuple[list[ReplayStep], dict[tuple[Partition, int], SortState]]:
+        """Return the steps and sort states from ``start`` to the checkpoints after ``until_ms``."""
+        later = [each for each in reversed(self.notes) if each.at_ms >= until_ms]
+        next_ms = {partition: each.at_ms for each in later for partition in each.offsets}
+        end_ms = max((next_ms.get(each, math.inf) for each in start.offsets), default=until_ms)
+        checkpoints = [each for each in self.notes if start.at_ms <= each.at_ms <= end_ms]
+        commits = list[ReplayStep]()
+        sorts = {at: state for each in checkpoints for at, state in each.sorts.items()}
+        for at_ms, value in self.commits:
+            if start.at_ms < at_ms <= end_ms:
+                steps, states = decode_commit_record(value)
+                commits += steps
+                sorts |= states
+        return list_recorded_steps(checkpoints, commits), sorts
 
     @property
     def earliest_replay_start(self) -> HistoryStartLimit:
@@ -219,8 +248,8 @@ def _load_history(app: Any, until_offset: int | None, changelog: str = "") -> St
     with closing(KafkaAdmin(config)) as admin:
         found = asyncio.run(admin.describe_topics({topic, *changelogs}))
         configs = asyncio.run(admin.fetch_topic_configs(found.keys() & changelogs))
-        checkpoints, end = (
-            _read_checkpoints(config, topic, until_offset) if topic in found else ((), 0)
+        checkpoints, commits, end = (
+            _read_records(config, topic, until_offset) if topic in found else ((), (), 0)
         )
         checkpoints = (
             latest_checkpoints_of_table(checkpoints, changelog)
@@ -263,7 +292,7 @@ def _load_history(app: Any, until_offset: int | None, changelog: str = "") -> St
     for name, lag_ms in get_compaction_lags_ms(configs).items():
         reason = f"Kafka may compact {name} at any time: its {COMPACTION_LAG_CONFIG} is {lag_ms}"
         limits.append(HistoryStartLimit(wall_ms() - lag_ms, reason, _REPEAT_MARGIN_MS))
-    return StateHistory(checkpoints, end, limits, configs)
+    return StateHistory(checkpoints, end, limits, configs, commits)
 
 
 def _skip_other_matches(
@@ -276,19 +305,24 @@ def _skip_other_matches(
     return checkpoints[start:]
 
 
-def _read_checkpoints(
+def _read_records(
     config: ClientConfig, topic: str, until_offset: int | None
-) -> tuple[Sequence[ReplayCheckpoint], int]:
-    """Read the replay checkpoints.
+) -> tuple[Sequence[ReplayCheckpoint], Sequence[tuple[int, bytes]], int]:
+    """Return the checkpoints, the commit records, and the offset at which reading stopped.
 
-    Return the checkpoints, and the offset at which reading stopped.
+    Commit records stay encoded, because there are many, and a replay needs only some of them.
     """
-    checkpoints, end = list[ReplayCheckpoint](), 0
+    checkpoints = list[ReplayCheckpoint]()
+    commits = list[tuple[int, bytes]]()
+    end = 0
     for runs, reading in read_to_end(config, Partition(topic, 0), until=until_offset):
-        values = chain.from_iterable(run.values for run in runs)
-        checkpoints += [decode_checkpoint(value) for value in values if value is not None]
+        for key, value in chain.from_iterable(zip(e.keys, e.values, strict=True) for e in runs):
+            if value is not None and key is None:
+                checkpoints.append(decode_checkpoint(value))
+            elif value is not None and key is not None:
+                commits.append((int(key), value))
         end = reading.end
-    return checkpoints, end
+    return checkpoints, commits, end
 
 
 def _build_compaction_history_limit(partition: Partition, from_ms: int | None) -> HistoryStartLimit:

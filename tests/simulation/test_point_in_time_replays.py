@@ -1,0 +1,14 @@
+"""``onceflow replay`` emits what the workers emitted in its period, and the audit agrees."""
+
+import pytest
+
+from onceflow.simulation.runner import CrashedRunResult, run_in_subprocesses
+
+
+@pytest.mark.parametrize(
+    "seeds", [range(1), pytest.param(range(1, 40), marks=pytest.mark.long)], ids=["main", "others"]
+)
+def test_a_replay_equals_what_happened(seeds):
+    results = run_in_subprocesses("simulation.point_in_time_replays:run_seed", [*seeds])
+    failed = [f"{n}: {e.message}" for n, e in results if isinstance(e, CrashedRunResult)]
+    assert not failed, "\n".join(failed)
