@@ -13,6 +13,7 @@ from onceflow.operate.reset.execute import collect_app_state, execute_reset
 from onceflow.operate.reset.idempotency_keys import add_unrecorded_move_to_reset_plan
 from onceflow.operate.reset.lost_input import iter_lost_input
 from onceflow.operate.reset.planning import ResetRequest, ResetStartPosition, plan_reset
+from onceflow.operate.reset.record_search import RecordSearch
 from onceflow.operate.stopped_app.lockout_plan import TableResetMode
 from onceflow.simulation.runner import temporary_run_directory
 from onceflow.simulation.simulation import Simulation
@@ -74,10 +75,10 @@ class Shop(Upgrade):
             state = await collect_app_state(app, request, [])
             plan = plan_reset("shop", request, state)
             plan = await add_unrecorded_move_to_reset_plan(get_runtime(app), plan, request, state)
+            search = RecordSearch(get_runtime(app).clients.config)
+            lost = await asyncio.to_thread(list, iter_lost_input(search, plan, request, state))
             await asyncio.to_thread(execute_reset, app, plan, str)
-            return [
-                (t, str(why), tables) for t, why, tables in iter_lost_input(plan, request, state)
-            ]
+            return [(topic, str(why), tables) for topic, why, tables in lost]
 
         return self.simulation.run_command(command)
 

@@ -34,5 +34,5 @@ def test_a_reset_names_the_input_that_cannot_rebuild_a_table():
         complete_input=[],
         expired_input=([], [("payments", "expired", ["balance"])]),
         recreated_input=[("payments", "recreated", ["balance"])],
-        compacted_input=[("payments", "compacted", ["balance"])],
+        compacted_input=[],  # No record is missing yet.
     )

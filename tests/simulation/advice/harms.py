@@ -29,7 +29,7 @@ def format_offsets(offsets):
     return " ".join(f"--offset {name}:{number}={at}" for (name, number), at in offsets.items())
 
 
-@follows("To keep the state, use")
+@follows("To keep the state, use", "If that is intended, add --accept")
 def reset_after_input_has_expired(shop):
     shop.work()
     for partition, end in shop.find_ends().items():
@@ -42,6 +42,20 @@ def reset_after_input_has_expired(shop):
     shop.expected = type(shop.expected)(dict(shop.read("payments")))
     shop.work()
     shop.run(RESET)  # The tables no longer include the expired records.
+
+
+@follows()
+def compacted_input(shop):
+    shop.recreate("payments", **{"cleanup.policy": "compact"})
+    shop.work()
+    restore = save(shop)
+    shop.work()
+    shop.work()
+    for command in (RESET, restore):
+        shop.run(command.removesuffix(" --execute"))  # No record is missing yet.
+    shop.kafka.clean_logs()
+    for command in (RESET, restore):
+        assert list_harms(shop, command) == ["lost_input"]
 
 
 @follows()

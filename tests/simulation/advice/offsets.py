@@ -294,8 +294,9 @@ def truncated_input_from_scratch(shop):
 def truncated_input_with_kept_tables(shop):
     error, _, ends = _truncate_input(shop)
     starts = [f"--offset {p.topic}:{p.number}={at}" for p, at in ends.items()]
-    shop.pay()
-    shop.follow(error, "--keep-tables", *starts)
+    shop.pay()  # The offsets no longer show that the topic was truncated.
+    assert "--accept repeated_input" in shop.follow(error, "--keep-tables", *starts, code=4)
+    shop.follow(error, "--keep-tables", *starts, "--accept repeated_input")
     shop.work()
 
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
-from typing import TYPE_CHECKING, Any
+from collections.abc import Collection, Iterator, Mapping
+from typing import TYPE_CHECKING, Any, cast
 
 from onceflow.decisions.dataflow import AGENT
 from onceflow.decisions.harms import Harm, HarmName
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 def _find_upsert_sinks(runtime: EngineRuntime) -> set[str]:
-    agents: Collection[Any] = runtime.app.agents.values()
+    agents = cast("Mapping[str, Any]", runtime.app.agents).values()
     sinks = (each for agent in agents for each in (*agent.participants, *agent.outbox_sinks))
     return {each.name for each in sinks if identify_upsert_target(each)}
 
@@ -46,7 +46,7 @@ def iter_upsert_notices(
 def find_idempotency_key_users(runtime: EngineRuntime) -> set[str]:
     """Return the topology nodes whose records, windows or timers may be asked for their keys."""
     code = {name: [*functions] for name, functions in runtime.graph.expected.code.items()}
-    agents: Collection[Any] = runtime.app.agents.values()
+    agents = cast("Mapping[str, Any]", runtime.app.agents).values()
     for agent in agents:
         ahead = [agent.ahead.function] if agent.ahead else []
         code.setdefault(AGENT + agent.name, []).extend([agent.fun, *ahead])

@@ -231,7 +231,6 @@ def test_a_reset_deletes_what_it_outdates(empties_tables, is_standby, also):
     deleted = list_kinds(EVERYTHING) - list_kinds(EVERYTHING.with_records(tombstones))
     assert deleted == {
         "TOPIC",
-        "FIRST_OFFSET",
         "SINK_COMMITS",
         "SIGHTINGS",
         "BACKFILL_FAILURE",
