@@ -26,6 +26,8 @@ _CHANGES_OF_RECORDS: Final = (*CHANGES_OF_KEYS, *CHANGES_OF_INPUTS)
 _SAME_KEY: Final = "current_event, key"
 """The stored description of a key function that returns ``faust.current_event().key``."""
 
+_SOURCE_TRAITS: Final = frozenset({"source topics", "inputs"})
+
 
 class TableVersion(NamedTuple):
     """A table as one version of the application has it."""
@@ -74,6 +76,26 @@ def compare_state(
 
 def _has_key_index(table: TableVersion, tables: Mapping[str, TableVersion]) -> bool:
     return any(each.name == f"{table.name}-key_index" for each in tables.values())
+
+
+def may_undo_growth(old: TableVersion, new: TableVersion) -> bool:
+    """Return whether a table now gets the same input through a ``group_by()`` of the record key.
+
+    If that input has gained partitions, this brings each record back to its entry's partition.
+    """
+    before, now = {*old.usage.keys.values()}, {*new.usage.keys.values()}
+    is_alike = old.definition.partitions == new.definition.partitions
+    is_regrouped = before == {RECORD_KEY} and now - before == {_SAME_KEY}
+    return is_alike and is_regrouped and old.usage.inputs == new.usage.inputs
+
+
+def omit_regrouping(old: TableVersion, new: TableVersion) -> TableVersion:
+    """Return ``new`` as it would be without the ``group_by()`` of `may_undo_growth`."""
+    sources = {e: old.definition.traits[e] for e in old.definition.traits.keys() & _SOURCE_TRAITS}
+    return new._replace(
+        definition=replace(new.definition, traits=new.definition.traits | sources),
+        usage=replace(new.usage, keys=old.usage.keys),
+    )
 
 
 def _is_gone(table: TableVersion, owners: set[str]) -> bool:

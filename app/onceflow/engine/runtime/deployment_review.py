@@ -29,6 +29,8 @@ from onceflow.decisions.deployment.state_changes import (
     TableVersion,
     compare_state,
     list_table_versions,
+    may_undo_growth,
+    omit_regrouping,
 )
 from onceflow.decisions.topic_patterns import matches_any
 from onceflow.decisions.upgrade.table_manifest import (
@@ -171,7 +173,14 @@ class DeploymentReview:
     @cached_property
     def state_changes(self) -> list[Change]:
         """The changes of tables, which are matched by their changelog topics."""
-        old, new = ({each.definition.changelog: each for each in e} for e in self.list_tables())
+        return self._compare_tables(*self._map_tables())
+
+    def _map_tables(self) -> list[dict[str, TableVersion]]:
+        return [{each.definition.changelog: each for each in e} for e in self.list_tables()]
+
+    def _compare_tables(
+        self, old: Mapping[str, TableVersion], new: Mapping[str, TableVersion]
+    ) -> list[Change]:
         return [e for e in compare_state(old, new) if e.topic in {"", *self.known, *self.left}]
 
     async def find_topology_changes(self) -> list[Change]:
@@ -212,11 +221,25 @@ class DeploymentReview:
 
         ``altered`` has what the tables of sinks need. Such a table may reject the rows that wait.
         """
-        changes = [*await self.find_topology_changes(), *altered, *self.state_changes]
+        changes = [*await self.find_topology_changes(), *altered, *await self._find_state_changes()]
         sinks = {each.subject for each in altered if each.kind is ChangeKind.OUTBOX_TABLE_CHANGED}
         topics = {topic for name, topic in self.before.sinks.items() if name in sinks}
         topics |= {each.topic for each in changes if each.kind in _REMOVALS}
         return changes + await self._find_unread_records(topics | self._list_abandoned_topics())
+
+    async def _find_state_changes(self) -> list[Change]:
+        """Return `state_changes`, without a ``group_by()`` that only undoes an input's growth."""
+        old, new = self._map_tables()
+        regrouped = [e for e in old.keys() & new.keys() if may_undo_growth(old[e], new[e])]
+        if not regrouped:
+            return self.state_changes
+        inputs = {topic for each in regrouped for topic in old[each].usage.inputs}
+        found = await self._components.clients.admin.describe_topics(inputs)
+        for each in regrouped:
+            counts = [found[e].partition_count for e in old[each].usage.inputs if e in found]
+            if max(counts, default=0) > old[each].definition.partitions:
+                new[each] = omit_regrouping(old[each], new[each])
+        return self._compare_tables(old, new)
 
     async def drop_changes_of_empty_tables(self, changes: Iterable[Change]) -> list[Change]:
         tables = {each.changelog for each in self.running.tables.values()}
