@@ -182,6 +182,47 @@ def a_manifest_of_an_earlier_release_still_gives_a_plan(shop):
     assert list_kinds(plan(shop)) == ["topic_added", "input_removed"]
 
 
+def hourly(app, **time):
+    hours = app.Table("hours", default=int).tumbling(3600, grace=60)
+
+    @app.agent(app.topic("payments", key_type=str, value_serializer="json", **time), name="hours")
+    async def book(stream):
+        async for card, cents in stream.items():
+            hours[card] += cents
+
+
+def another_event_time_is_refused_until_it_is_accepted(shop):
+    def declare(app, **time):
+        balances(app)
+        hourly(app, **time)
+
+    shop.deploy(declare)
+    shop.work()
+    shop.run(f"savepoint create MODULE:APP {(location := shop.simulation.directory / 'saved')}")
+    shop.deploy(retimed := partial(declare, time=abs, time_unit="s"))
+    assert list_kinds(plan(shop, code=1)) == ["event_time_changed"]
+    [entry] = be_refused(shop)
+    restore = f"savepoint restore MODULE:APP {location} --execute"
+    assert entry in shop.run(restore, 4)
+    shop.deploy(retimed, ignore_diagnostics=[entry])
+    shop.run(restore)
+    shop.work()
+
+
+def new_windows_do_not_inherit_a_watermark_in_another_time(shop):
+    def declare(app, **time):
+        app.Table("minutes", default=int).tumbling(60, grace=1)
+        balances(app)
+        if time:
+            hourly(app, **time)
+
+    shop.deploy(declare)
+    shop.work()
+    shop.deploy(partial(declare, time=abs, time_unit="s"))
+    assert list_kinds(plan(shop, code=1)) == ["event_time_changed"]
+    assert be_refused(shop)
+
+
 def a_declared_upgrade_is_told_what_to_rebuild(shop):
     shop.work()
     shop.deploy(grouped, 2, upgrade_from="shop")
@@ -244,6 +285,8 @@ SCENARIOS = {
         a_reset_that_keeps_tables_hides_no_change,
         a_restore_with_the_new_code_hides_no_change,
         a_manifest_of_an_earlier_release_still_gives_a_plan,
+        another_event_time_is_refused_until_it_is_accepted,
+        new_windows_do_not_inherit_a_watermark_in_another_time,
         a_declared_upgrade_is_told_what_to_rebuild,
         a_subclass_that_is_imported_later_is_no_change,
         a_drain_ends_with_the_last_record,

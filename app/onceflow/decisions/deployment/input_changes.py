@@ -13,6 +13,7 @@ from onceflow.decisions.upgrade.standby_planning import UpgradeVersionPair
 from onceflow.decisions.upgrade.table_manifest import (
     EventTime,
     Locator,
+    ProgramDefinition,
     Selection,
     TableInputs,
     resolve_source_table_name,
@@ -44,6 +45,25 @@ def compare_inputs(table: str, old: TableInputs | None, new: TableInputs | None)
     return [Change(kind, table, e) for kind, e in zip(CHANGES_OF_INPUTS, details, strict=True) if e]
 
 
+def compare_stream_times(before: ProgramDefinition, now: ProgramDefinition) -> Iterator[Change]:
+    """Find the tables that begin to use the event time of a topic while that time changes.
+
+    They would start from the stream time that the running version has committed.
+    """
+    for name, usage in now.tables.items():
+        old = _find_inherited_times(before, name)
+        for topic, times in usage.fed_with.times.items() if usage.fed_with else ():
+            for each in compare_inputs(name, old, TableInputs({topic: times})):
+                yield each._replace(topic=topic)
+
+
+def _find_inherited_times(program: ProgramDefinition, table: str) -> TableInputs:
+    """Return the stream times of the topics whose event time a table does not use yet."""
+    usage = program.tables.get(table)
+    used = usage.fed_with.times if usage and usage.fed_with else {}
+    return TableInputs({name: e for name, e in program.stream_times.items() if name not in used})
+
+
 def describe_refused_inputs(
     table: str, old: TableInputs | None, new: TableInputs | None, ignored: Collection[str]
 ) -> str:
@@ -66,6 +86,9 @@ def with_other_inputs(pairing: UpgradeVersionPair) -> UpgradeVersionPair:
     retimed: dict[str, tuple[str, ...]] = {}
     for name, table in standby.tables.items():
         source = resolve_source_table_name(name, table, pairing.names)
+        if active.program and (own := standby.get_table_inputs(name)):
+            inherited = _find_inherited_times(active.program, source)
+            retimed[name] = _list_retimed_topics(inherited, own)
         if program is None or source not in active.tables:
             continue
         old, new = active.get_table_inputs(source), standby.get_table_inputs(name)
@@ -74,9 +97,12 @@ def with_other_inputs(pairing: UpgradeVersionPair) -> UpgradeVersionPair:
             owner, old, new = active.tables[source].owner or source, new, old
         found[name] = describe_refused_inputs(owner, old, new, program.ignored)
         if found[name] and old and new:
-            changed = _iter_changed(old.times, new.times, _are_times_equal)
-            retimed[name] = tuple(topic for topic, _, _ in changed)
+            retimed[name] = (*retimed.get(name, ()), *_list_retimed_topics(old, new))
     return pairing._replace(other_inputs=found, retimed=retimed)
+
+
+def _list_retimed_topics(old: TableInputs, new: TableInputs) -> tuple[str, ...]:
+    return tuple(topic for topic, _, _ in _iter_changed(old.times, new.times, _are_times_equal))
 
 
 def _compare_ids(old: TableInputs, new: TableInputs) -> str:

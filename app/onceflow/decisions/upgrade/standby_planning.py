@@ -191,15 +191,15 @@ def _resolve_source_table_names(pairing: UpgradeVersionPair) -> dict[str, str]:
 def _plan_standby_table(name: str, source: str, pairing: UpgradeVersionPair) -> ShadowTablePlan:
     own, newer = pairing.standby.tables[name], pairing.newer
     theirs = pairing.active.tables.get(source)
+    retimed = pairing.retimed.get(name, ())
     if theirs is None:
-        return ShadowTablePlan(TableTreatment.NEW, own)
+        return ShadowTablePlan(TableTreatment.NEW, own, retimed=retimed)
     listed: tuple[str, TableDefinition] = (source, theirs) if pairing.is_rollback else (name, own)
     difference = own.describe_difference(theirs) or pairing.other_inputs.get(name, "")
     is_carried = (
         newer.carries_state and not difference and not is_listed_for_rebuild(*listed, newer.rebuild)
     )
     treatment = TableTreatment.CARRIED if is_carried else TableTreatment.REBUILT
-    retimed = pairing.retimed.get(name, ())
     return ShadowTablePlan(treatment, own, source, theirs.changelog, difference, retimed=retimed)
 
 

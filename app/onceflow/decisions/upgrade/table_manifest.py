@@ -213,6 +213,7 @@ class ProgramDefinition(Struct, frozen=True):
         options: The arguments whose change leaves the state valid, by declaration, such as
             ``{"agent shop.book": {"on_error": "stop"}}``.
         ignored: The setting ``ignore_diagnostics``, which accepts changes.
+        stream_times: Like `TableInputs.times`, for all inputs whose stream time is committed.
     """
 
     agents: tuple[str, ...]
@@ -223,6 +224,7 @@ class ProgramDefinition(Struct, frozen=True):
     last_added: tuple[str, ...] = ()
     options: dict[str, dict[str, str]] = field(default_factory=dict)
     ignored: tuple[str, ...] = ()
+    stream_times: dict[str, dict[str, EventTime]] = field(default_factory=dict)
 
 
 class Manifest(Struct, frozen=True):

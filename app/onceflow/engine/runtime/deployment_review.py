@@ -24,6 +24,7 @@ from onceflow.decisions.commit.prepared_txn_recovery import (
 )
 from onceflow.decisions.dataflow import AGENT, Access
 from onceflow.decisions.deployment import topology_changes
+from onceflow.decisions.deployment.input_changes import compare_stream_times
 from onceflow.decisions.deployment.rules import Change, ChangeKind
 from onceflow.decisions.deployment.state_changes import (
     TableVersion,
@@ -187,6 +188,7 @@ class DeploymentReview:
         before, now = self.before, self.program
         changes = [*topology_changes.compare_agents(before, now)]
         changes += topology_changes.compare_options(before, now)
+        changes += compare_stream_times(before, now)
         if topology_changes.list_changed_topics(before, now, self.app_id):
             counts = await self._predict_counts({*before.topics, *now.topics})
             changes += topology_changes.compare_topics(before, now, self.app_id, counts)

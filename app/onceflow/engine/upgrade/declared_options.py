@@ -56,10 +56,11 @@ def describe_options(
             found[f"sink {sink.name}"] = _describe_sink(sink)
     for table in tables:
         own = _describe_table(table) if isinstance(table, StoredTable) else _describe_outputs(table)
-        late = table.late and (
-            "default" if table.late == context.default_late_topic else table.late
-        )
-        found[f"table {table.name}"] = own | {"per_partition": table.per_partition, "late": late}
+        own["per_partition"] = table.per_partition
+        if table.can_have_late_records or table.late:
+            is_default = table.late and table.late == context.default_late_topic
+            own["late"] = "default" if is_default else table.late
+        found[f"table {table.name}"] = own
     for join in context.topology.joins:
         found[f"join {join.name}"] = {"left": join.left, "right": join.right, "how": join.how}
     return {

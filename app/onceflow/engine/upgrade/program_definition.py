@@ -78,6 +78,7 @@ def describe_program(
         },
         options=earlier.options if earlier else describe_options(context, graph, tables),
         ignored=tuple(context.settings.ignore_diagnostics),
+        stream_times=inputs.describe_stream_times(),
     )
 
 

@@ -131,6 +131,10 @@ class TableInputsDescriber:
             record_id[1] if record_id else "",
         )
 
+    def describe_stream_times(self) -> dict[str, dict[str, EventTime]]:
+        """Return the value of `ProgramDefinition.stream_times`."""
+        return self._map_times(self._agents) if self._topology.has_event_time else {}
+
     def _find_agents(self, processors: Iterable[str]) -> set[str]:
         """Return the agents among ``processors``, and those that use the others' tables."""
         return find_transitive_closure(processors, self._users) & self._agents.keys()
