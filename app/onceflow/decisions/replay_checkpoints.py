@@ -7,8 +7,8 @@ Each transaction also writes a *commit record* with its own *steps*: the offsets
 it commits. They determine which records were late and which windows closed. As the record is part
 of the transaction, no crash can lose it. Its key is its time, whereas a checkpoint has no key.
 
-Up to 0.6.0, the next checkpoint listed the steps instead. That release reads a commit record as a
-checkpoint without partitions.
+A commit record is also valid as a checkpoint without partitions, so a reader that ignores keys
+tolerates it. Stored checkpoints may list the steps since the previous one themselves.
 """
 
 from __future__ import annotations

@@ -434,8 +434,8 @@ class ReplayRunner:
             until_s = max(each.step.at_ms for each in self.gaps) / 1000
             yield (
                 f"The state history may lack commits between {format_timestamp(from_s)} and "
-                f"{format_timestamp(until_s)} UTC, because state_history was off or the workers "
-                "ran an earlier release. All input of such a gap is replayed, as one commit, so "
+                f"{format_timestamp(until_s)} UTC, as when state_history was off. "
+                "All input of such a gap is replayed, as one commit, so "
                 "records that were late may count."
             )
         if request.until_ms > (end_ms := self._history.end_ms):
