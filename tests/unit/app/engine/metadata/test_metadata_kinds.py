@@ -46,12 +46,10 @@ LINES = [
 STORED = {(origin, name): (key.encode(), value.encode()) for origin, name, key, value in LINES}
 KINDS = {name: each for name, each in vars(kinds).items() if isinstance(each, Kind)}
 EVERYTHING = NO_METADATA.with_records(STORED.values())
-WITH_LATER_FIELDS = {
-    ("0.6.0", "STANDBY_PLAN"),
-    ("0.6.0", "STORED_TABLES"),
-    ("0.6.0", "MANIFEST"),
-    ("0.3.0", "STANDBY_PLAN"),("0.2.0", name) for name in ("MANIFEST", "STANDBY_PLAN", "COPY_POSITION")}
+WITH_LATER_FIELDS = {("0.2.0", name) for name in ("MANIFEST", "STANDBY_PLAN", "COPY_POSITION")}
 WITH_LATER_FIELDS |= {(release, "MANIFEST") for release in ("0.3.0", "0.4.0", "0.5.0")}
+WITH_LATER_FIELDS |= {("0.6.0", name) for name in ("MANIFEST", "STORED_TABLES", "STANDBY_PLAN")}
+WITH_LATER_FIELDS |= {("0.3.0", "STANDBY_PLAN")}
 
 P = Partition("sources", 3)  # With this name, one kind's key nearly has another one's prefix.
 TOPIC = RecordedTopicIdentity("id", 4)
