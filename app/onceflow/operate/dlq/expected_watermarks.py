@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
@@ -24,10 +24,11 @@ from onceflow.engine.runtime.runtime import EngineRuntime
 from onceflow.environment import env
 from onceflow.ids import Partition
 from onceflow.kafka.blocking_admin_requests import LogStartAndEndOffsets
-from onceflow.kafka.changelog_reader import read_to_end
 from onceflow.kafka.committed_offsets import OffsetAndMetadata
+from onceflow.kafka.records import RecordRun
 from onceflow.limits import ADMIN_S_MAX, OFFSETS_S_MAX
 from onceflow.operate.dlq.failure_index import FailureIndex
+from onceflow.operate.dlq.input_reading import read_preceding_records
 from onceflow.operate.lag import (
     fetch_committed_offsets,
     open_admin_clients,
@@ -75,22 +76,34 @@ class WatermarkForecast:
                 offsets, self.runtime.app.conf.id, read, OFFSETS_S_MAX, ADMIN_S_MAX
             )
             bounds = await admin.fetch_watermarks(read)
+            stable = await admin.last_stable_offsets(read)
         times = {
-            each: await asyncio.to_thread(self._predict, each, committed.get(each), bounds[each])
+            each: await asyncio.to_thread(
+                self._predict, each, committed.get(each), bounds[each], stable[each]
+            )
             for each in read
         }
         return times, Counter(each.topic for each in known)
 
     def _predict(
-        self, partition: Partition, at: OffsetAndMetadata | None, bounds: LogStartAndEndOffsets
+        self,
+        partition: Partition,
+        at: OffsetAndMetadata | None,
+        bounds: LogStartAndEndOffsets,
+        stable: int,
     ) -> PartitionTimes:
         marker = None if at is None else try_parse_commit_marker(at.metadata)[0]
         watermark_ms = marker.clock.clock_ms if marker and marker.clock else None
         unread = min(bounds.high, max(bounds.low, (at and at.offset) or 0))
         start = max(bounds.low, unread - _RECENT_OFFSETS * self.needs_newest)
-        backlog_ms = newest_ms = None
-        if start < bounds.high:
-            backlog_ms, newest_ms = self._read_times(partition, start, unread)
+        runs = read_preceding_records(
+            self.runtime.clients.config,
+            partition,
+            range(start, bounds.high),
+            stable,
+            skips_deleted=True,
+        )
+        backlog_ms, newest_ms = self._read_times(runs, unread)
         idle_ms = None if backlog_ms is not None else self._predict_idle_ms(partition)
         watermark_ms = max_ignoring_none(watermark_ms, backlog_ms)
         return PartitionTimes(
@@ -101,21 +114,18 @@ class WatermarkForecast:
             is_owned=marker is not None and marker.released is not PartitionReleaseState.RELEASED,
         )
 
-    def _read_times(
-        self, partition: Partition, start: int, unread: int
-    ) -> tuple[int | None, int | None]:
+    def _read_times(self, runs: Iterable[RecordRun], unread: int) -> tuple[int | None, int | None]:
         """Return the newest time of the backlog, and that of all records that have not failed."""
         limit_ms = round(env.time() * 1000) + self.runtime.context.settings.clock_ahead_ms
         backlog_ms = newest_ms = None
-        polls = read_to_end(self.runtime.clients.config, partition, start, skips_deleted=True)
-        for run in (run for runs, _ in polls for run in runs):
+        for run in runs:
             assign_event_times(run, self.runtime.topic_registry.time_extractors)
             backlog = [-1]
             succeeded = [-1]
             for offset, value, at_ms in zip(run.offsets, run.values, run.event_times, strict=True):
                 if offset >= unread:
                     backlog.append(at_ms)
-                if not self.failures.list_at(partition, offset, value):
+                if not self.failures.list_at(run.partition, offset, value):
                     succeeded.append(at_ms)
             backlog_ms = max_ignoring_none(backlog_ms, summarize_timestamps(backlog, limit_ms)[0])
             newest_ms = max_ignoring_none(newest_ms, summarize_timestamps(succeeded, limit_ms)[0])

@@ -48,6 +48,7 @@ class FailureIndex:
     def __init__(self, dlq: DeadLetterQueue, on_progress: Callable[[int, int], None]) -> None:
         self._topic = dlq.topic
         self._replayed = dlq.read_receipts().keys()
+        self._replayed_tags = {build_replay_tag(dlq.topic, each) for each in self._replayed}
         self._first_by_tag: dict[bytes, Failure] = {}
         self._by_position = defaultdict[tuple[Partition, int], list[Failure]](list)
         for letter in dlq.read_dead_letters(None, on_progress):
@@ -78,6 +79,10 @@ class FailureIndex:
     def find_copied(self, tag: bytes | None) -> Failure | None:
         """Return the first failure of the record whose replayed copy has this header value."""
         return None if tag is None else self._first_by_tag.get(tag)
+
+    def lacks_receipt(self, tag: bytes | None) -> bool:
+        """Return whether a copy with this header value is of a dead letter that is not replayed."""
+        return tag in self._first_by_tag and tag not in self._replayed_tags
 
     def list_at(self, source: Partition, offset: int, value: bytes | None) -> list[Failure]:
         """Return the failures of a record. Its value tells it from that of an earlier topic."""

@@ -35,10 +35,10 @@ from onceflow.errors import ConfigError, DataAtRisk
 from onceflow.ids import Partition
 from onceflow.kafka.admin import KafkaAdmin
 from onceflow.kafka.blocking_admin_requests import LogStartAndEndOffsets
-from onceflow.kafka.changelog_reader import read_to_end
 from onceflow.kafka.records import RecordRun
 from onceflow.operate.dlq.dead_letters import DeadLetter, DeadLetterId, DeadLetterQueue
 from onceflow.operate.dlq.failure_index import FailureIndex, get_replay_tag, hash_value
+from onceflow.operate.dlq.input_reading import read_preceding_records
 from onceflow.operate.dlq.redrive import recover_original_record
 from onceflow.operate.dlq.replay_paths import ReplayPaths
 
@@ -127,6 +127,7 @@ class SupersededSearch:
     def __post_init__(self) -> None:
         self._report = SupersededReport(set(), set(), set())
         self._bounds = defaultdict[str, dict[Partition, LogStartAndEndOffsets]](dict)
+        self._stable: Mapping[Partition, int] = {}
         self._configs: dict[str, Mapping[str, str]] = {}
         self._questions = defaultdict[Partition, list[_Question]](list)
         versions = self.dlq.routing.family.notes if self.dlq.routing else ()
@@ -137,6 +138,7 @@ class SupersededSearch:
             await self._describe_topics(admin, candidates)
             await asyncio.to_thread(self._ask_all, candidates)
             starts = await self._find_starts(admin)
+            self._stable = await admin.last_stable_offsets(starts)
         for partition, start in starts.items():
             try:
                 await asyncio.to_thread(self._answer, partition, start)
@@ -271,12 +273,14 @@ class SupersededSearch:
         newest = {(each.scope, each.key): (_Newest(), _Newest()) for each in asked}
         scopes = {each.scope for each in asked}
         read = 0
-        for runs, progress in read_to_end(self.dlq.config, partition, start):
-            for run in runs:
-                for index, scope, key in _iter_watched(run, scopes, newest):
-                    self._add_record(run, index, scope, *newest[scope, key])
-            read += sum(map(len, runs))
-            self.on_progress(read, progress.left)
+        offsets = range(start, self._bounds[partition.topic][partition].high)
+        for run in read_preceding_records(
+            self.dlq.config, partition, offsets, self._stable[partition], skips_deleted=False
+        ):
+            for index, scope, key in _iter_watched(run, scopes, newest):
+                self._add_record(run, index, scope, *newest[scope, key])
+            read += len(run)
+            self.on_progress(read, offsets.stop - run.offsets[-1] - 1)
         for place, scope, key, digest, offset, since_ms in asked:
             by_offset, by_time = newest[scope, key]
             if (offset is not None and by_offset.find_position(digest) > offset) or (
@@ -301,6 +305,9 @@ class SupersededSearch:
     def _has_effect(
         self, run: RecordRun, index: int, scope: _Scope, tag: bytes | None, digest: str
     ) -> bool:
+        is_open = run.offsets[index] >= self._stable[run.partition]
+        if is_open and self.failures.lacks_receipt(tag):  # An interrupted replay has sent it.
+            return False
         failures = self.failures.list_at(run.partition, run.offsets[index], run.values[index])
         if scope.readers is None:  # This record is replayed too, and so becomes the last again.
             return not any(each.place in self.sent for each in failures)
