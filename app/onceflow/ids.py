@@ -50,6 +50,9 @@ PENDING_AGENT_SUFFIX = "-pending"
 PATTERN_SUFFIX = "-onceflow-pattern"
 """The name suffix of the empty *placeholder topic* of a pattern; see `commit.pattern_watcher`."""
 
+PATTERN_REPARTITION_SUFFIX = f"{PATTERN_SUFFIX}-repartition"
+"""The suffix of the topic through which a pattern reads topics with other partition counts."""
+
 LEADER_SUFFIX = "-__assignor-__leader"
 """The name suffix of the empty topic that is used to elect a leader among the workers.
 

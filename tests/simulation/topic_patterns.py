@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import re
+import zlib
 from functools import partial
 
 import faust
@@ -147,11 +148,132 @@ def tables_get_the_count_of_the_matches(shop):
 
 
 @scenario
-def another_count_stops_the_workers_until_it_is_corrected(shop):
+def another_count_is_repartitioned(shop):
+    workers = start_two(shop)
+    assert not [each for each in shop.kafka.topics() if each.endswith("-repartition")]
+    shop.pay()
+    add_topic(shop, "pay.de", 3)
+    expect_balances(shop, 2)
+    add_topic(shop, "pay.fr", 1)
+    expect_balances(shop, 3)
+    shop.kafka.add_partitions("pay.fr", 2)
+    shop.pay("pay.fr")
+    shop.sleep(60)
+    expect_balances(shop, 4)
+    assert read_topology(shop) == [["pay.de", "pay.fr", "payments"]]
+    shop.run(f"{CHECK} --require-rolling-restart")
+    for name in ("pay.de", "pay.fr"):
+        shop.kafka.delete_topic(name)
+    shop.pay()
+    expect_balances(shop, 5)
+    for worker in workers:
+        shop.stop(worker)
+    shop.work()
+
+
+@scenario
+def commands_follow_a_repartitioned_topic(shop):
+    shop.deploy(partial(reject_negative, pattern="pay"))
+    shop.work()
+    add_topic(shop, "pay.de", 3)
+    shop.run("lag MODULE:APP -o json")
+    assert sum(each["lag"] for each in json.loads(shop.output)["partitions"]) == len(CARDS)
+    shop.run(f"{CHECK} --require-rolling-restart")
+    fail_on_a_refund(shop)
+    shop.deploy(balances)
+    shop.run(f"{REPLAY} --execute --accept")
+    shop.work()
+    restore = save(shop)
+    shop.pay("pay.de")
+    shop.work()
+    shop.run(restore)
+    shop.stop(shop.start())
+    expect_balances(shop)
+    shop.run(
+        "rescale MODULE:APP payments=4 --execute --producers-stopped --record-key balance=same"
+    )
+    shop.pay("pay.de")
+    shop.work()
+    shop.run("lag MODULE:APP --require-drained")
+
+
+@scenario
+def a_reset_reads_a_repartitioned_topic_again(shop):
+    add_topic(shop, "pay.de", 1)
+    shop.work()
+    shop.run(RESET)
+    shop.start()
+    expect_balances(shop, 4)
+
+
+@scenario
+def an_upgrade_keeps_a_repartitioned_topic(shop):
+    shop.deploy(balances, 2, upgrade_from="shop")
+    old = shop.start()
+    add_topic(shop, "pay.de", 3)
+    expect_balances(shop, 1)
+    new = shop.start(shop.add_machine(2))
+    shop.pay("pay.de")
+    add_topic(shop, "pay.fr", 1)
+    expect_balances(shop, 3)
+    shop.pay("pay.de")
+    shop.run(CUTOVER)
+    shop.pay("pay.de")
+    expect_balances(shop, 5)
+    shop.stop(old)
+    shop.run(FINISH, on=new)
+    shop.pay("pay.fr")
+    expect_balances(shop, 6)
+
+
+@scenario
+def a_repartition_keeps_the_records_and_their_partitioner(shop):
+    def declare(app):
+        counts, totals = app.Table("counts", default=int), topic(app, "totals")
+
+        async def double(cents):
+            calls.append(cents)
+            return 2 * cents
+
+        source = app.topic(pattern="pay", key_type=str, value_serializer="json")
+
+        @app.agent(source, name="book", ahead=double)
+        async def book(stream):
+            async for cents, _ in stream:
+                event = faust.current_event()
+                counts[event.key] += 1
+                at, headers = event.message, [name for name, _ in event.message.headers]
+                seen = [counts[event.key], cents, at.topic, at.timestamp, headers]
+                await totals.send(key=event.key, value=seen)
+
+    def send(name, count, cents):
+        for card in CARDS:
+            options = {"timestamp_ms": 1000 * cents, "headers": [("trace", b"1")]}
+            number = zlib.crc32(card.encode()) % count
+            shop.kafka.append(name, card.encode(), b"%d" % cents, partition=number, **options)
+
+    calls = []
+    shop.deploy(declare)
+    send("payments", 2, 9)
+    shop.start()
+    shop.kafka.create_topic("pay.de", 1)
+    for cents in (3, 1, 2):
+        send("pay.de", 1, cents)
+    shop.sleep(JOIN_S)
+    origins = ((1, 9, "payments"), (2, 3, "pay.de"), (3, 1, "pay.de"), (4, 2, "pay.de"))
+    for card in CARDS:
+        found = [value for key, value in shop.read("totals") if key == card]
+        assert found == [[n, cents, name, cents, ["trace"]] for n, cents, name in origins], found
+    assert len(calls) == 4 * len(CARDS)
+
+
+@scenario
+def chosen_partitions_stop_the_workers_until_the_count_is_corrected(shop):
+    shop.deploy(balances, ignore_diagnostics=["record_key_elsewhere"])
     shop.start()
     shop.simulation.is_expected_exit = lambda ended: ended.code == 2
     shop.expected -= add_topic(shop, "pay.de", 3)
-    assert "it has 3 partitions, and the tables have 2" in read_refusal(shop)
+    assert "it has 3 partitions, the tables have 2" in read_refusal(shop)
     assert "pattern_topic_rejected:pay.de" in refuse_to_start(shop)
     shop.run(CHECK, 1)
     assert "pay.de" in shop.output, shop.output
@@ -793,6 +915,7 @@ def commands_name_what_a_deletion_has_lost(shop):
 
 @scenario
 def commands_say_what_a_pattern_reads(shop):
+    shop.deploy(balances, ignore_diagnostics=["record_key_elsewhere"])
     shop.stop(shop.start())
     add_topic(shop, "pay.de", 3)
     assert "warning: pattern_topic_rejected:pay.de" in shop.run("lag MODULE:APP")

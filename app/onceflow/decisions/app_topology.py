@@ -116,7 +116,8 @@ class AppTopology:
 
     def is_unread_placeholder(self, topic: str) -> bool:
         """Return whether a topic is the placeholder of a pattern that has topics of its own."""
-        return topic in self.patterns and topic not in self.patterns[topic]
+        pattern = self.patterns.get(topic)
+        return pattern is not None and topic not in (*pattern, *(pattern.forwarded or ()))
 
     def remove_topic(self, topic: str) -> None:
         """Record that the worker no longer subscribes to a topic."""

@@ -9,8 +9,20 @@ from zlib import crc32
 
 from msgspec import Struct
 
-from onceflow.ids import LATE_SUFFIX, LEADER_SUFFIX, PATTERN_SUFFIX, POSITIONS_SUFFIX
+from onceflow.ids import (
+    LATE_SUFFIX,
+    LEADER_SUFFIX,
+    PATTERN_REPARTITION_SUFFIX,
+    PATTERN_SUFFIX,
+    POSITIONS_SUFFIX,
+)
 
+_RESERVED_SUFFIXES: Final = (
+    LEADER_SUFFIX,
+    PATTERN_SUFFIX,
+    PATTERN_REPARTITION_SUFFIX,
+    POSITIONS_SUFFIX,
+)
 _RESERVED_AFTER_ID: Final = re.compile(r"(.*)-(?:dead-letter(?:-replayed)?|onceflow-\w+)")
 _INTERNAL_SUFFIX: Final = re.compile(
     r".*-(?:(changelog|repartition|outbox|pairs|rows|questions|answers)|\d+-(backlog))"
@@ -18,36 +30,69 @@ _INTERNAL_SUFFIX: Final = re.compile(
 """The endings of internal topics that users' topics may have too."""
 
 
+class _Registrations:
+    """Calls each function once for each topic, whichever is added first."""
+
+    def __init__(self, placeholder: str) -> None:
+        self._topics = [placeholder]
+        self._functions: list[Callable[[str], object]] = []
+
+    def add_function(self, register: Callable[[str], object]) -> None:
+        for name in self._topics:
+            register(name)
+        self._functions.append(register)
+
+    def add_topic(self, name: str) -> None:
+        if name not in self._topics:
+            for register in self._functions:
+                register(name)
+            self._topics.append(name)
+
+    def has_affected(self, name: str) -> bool:
+        return bool(self._functions) and name in self._topics
+
+
 class MatchedTopics(list[str]):
     """The topics that a pattern reads now. All copies of its `Topic` share this list.
 
     The list is never empty: while nothing matches, it has the *placeholder*, an empty internal
     topic. The rest of the engine therefore sees an ordinary list of topics.
+
+    Attributes:
+        forwarded: The topics that are read through `repartition_topic`, which takes their place in
+            this list. It is None until a topic needs that.
     """
 
     def __init__(self, regex: re.Pattern[str], placeholder: str) -> None:
         super().__init__([placeholder])
         self.regex, self.placeholder = regex, placeholder
-        self._registered = [placeholder]
-        self._registrations: list[Callable[[str], object]] = []
+        self.repartition_topic = (
+            placeholder.removesuffix(PATTERN_SUFFIX) + PATTERN_REPARTITION_SUFFIX
+        )
+        self.forwarded: MatchedTopics | None = None
+        self.options, self.readers = _Registrations(placeholder), _Registrations(placeholder)
 
-    def add_registration(self, register: Callable[[str], object]) -> None:
-        for name in self._registered:
-            register(name)
-        self._registrations.append(register)
+    @property
+    def inputs(self) -> list[str]:
+        """The matching topics that are read, directly or not."""
+        return sorted({*self, *(self.forwarded or ())} - {self.placeholder, self.repartition_topic})
 
-    def register(self, name: str) -> None:
+    def register(self, name: str, *, is_forwarded: bool = False) -> None:
         """Give a topic the options of the pattern. Raise `ConfigError` if it has other ones."""
-        if name not in self._registered:
-            for register in self._registrations:
-                register(name)
-            self._registered.append(name)
+        self.options.add_topic(name)
+        if not is_forwarded:
+            self.readers.add_topic(name)
 
 
-def for_each_topic(topics: Iterable[str], register: Callable[[str], object]) -> None:
-    """Call ``register`` once for each topic. For a pattern, that includes its future topics."""
+def for_each_topic(
+    topics: Iterable[str], register: Callable[[str], object], *, is_reader: bool = False
+) -> None:
+    """Call ``register`` once for each topic. For a pattern, that includes its future topics.
+
+    ``is_reader`` leaves out the topics whose records an agent gets only through a repartition.
+    """
     if isinstance(topics, MatchedTopics):
-        topics.add_registration(register)
+        (topics.readers if is_reader else topics.options).add_function(register)
     else:
         for name in topics:
             register(name)
@@ -75,7 +120,7 @@ def is_late_topic(name: str, app_ids: Collection[str]) -> bool:
 
 def is_reserved_topic(name: str, app_ids: Collection[str]) -> bool:
     """Return whether a topic belongs to Kafka, or has a name that every application keeps."""
-    if name.startswith("__") or name.endswith((LEADER_SUFFIX, PATTERN_SUFFIX, POSITIONS_SUFFIX)):
+    if name.startswith("__") or name.endswith(_RESERVED_SUFFIXES):
         return True
     found = _RESERVED_AFTER_ID.fullmatch(name)
     return found is not None and found[1] in app_ids

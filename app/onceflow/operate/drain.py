@@ -22,7 +22,9 @@ async def require_drained(runtime: EngineRuntime) -> None:
         else:
             topics.update(describe_topology(runtime).read_topics)
             topics.update(each.topic for each in metadata.scan(kinds.OUTBOX_CHECKPOINT))
-        topics.update(*runtime.context.topology.patterns.values())  # Some may have yet to join.
+        topics.update(
+            *[each.inputs for each in runtime.context.topology.patterns.values()]
+        )  # Some may have yet to join.
         # A record may move on to a topic that has already been counted.
         unread = await count_unread_records(clients, metadata, topics, is_cautious=True)
         unread = unread or await count_unread_records(clients, metadata, topics, is_cautious=True)

@@ -12,6 +12,7 @@ from contextlib import suppress
 from functools import partial
 from itertools import count
 
+from onceflow.ids import PATTERN_REPARTITION_SUFFIX
 from onceflow.kafka.partitioner import partition_for
 from onceflow.observe.logs import StructuredLogMessage
 from onceflow.simulation.faults import inject_faults
@@ -32,7 +33,7 @@ from simulation.workers.rescales import RunFailedError
 from simulation.workers.time_bound import MARGIN_S, failover_terms
 
 NEW_TOPIC_S = 100
-"""How long after the last fault a new topic must have been read, or reported."""
+"""How long after the last fault a new topic must have been read."""
 
 _SESSION_S = 2.0
 _SCAN_INTERVAL = "engine.commit.pattern_watcher.SCAN_INTERVAL_S"
@@ -44,8 +45,6 @@ class Run:
     def __init__(self, simulation: Simulation, design: Design) -> None:
         self.simulation, self.design, self.kafka = simulation, design, simulation.kafka
         self.oracle = Oracle(simulation, design)
-        self.unreported = set[str]()
-        """The topics that cannot join, and that no worker has logged yet."""
         self.inputs = list[str]()
         late = ["late"] if design.has_tables else []
         for name in ("log", *late, *(each.name for each in design.windows if each.is_aggregate)):
@@ -53,7 +52,7 @@ class Run:
         for topic in design.first_topics:
             self.create_topic(Step(0, "create", topic))
         self.excused = set[str]()
-        """The diagnostics that a topic's count or a deletion under faults justifies."""
+        """The diagnostics that a deletion under faults justifies."""
         self.ignored = list[str]()
         """Those that the operator has stated after an error."""
         make = partial(make_app, design, Failures(), self.ignored)
@@ -67,8 +66,7 @@ class Run:
     def check_log(self, record: logging.LogRecord) -> None:
         if isinstance(record.msg, StructuredLogMessage):
             event, text = record.msg.event.value, str(record.msg)
-            if event in ("pattern_topic_rejected", "pattern_records_lost"):
-                self.unreported = {each for each in self.unreported if each not in text}
+            if event == "pattern_records_lost":
                 stated = [e for e in self.excused if all(part in text for part in e.split(":"))]
                 self.ignored += stated
                 if not stated:
@@ -87,12 +85,10 @@ class Run:
         is_misfit = step.action == "create misfit"
         partitions = self.design.partitions + is_misfit
         self.kafka.create_topic(step.topic, partitions, {"retention.ms": "-1"})
-        if step.action == "create" or (is_misfit and self.design.accepts_misfits):
+        if step.action == "create" or is_misfit:
             self.inputs.append(step.topic)
             self.oracle.add_topic(step.topic, partitions)
         else:
-            self.unreported |= {step.topic} if is_misfit else set()
-            self.excused |= {f"pattern_topic_rejected:{step.topic}"} if is_misfit else set()
             self.append(step.topic, Event(-1, "nobody", self.oracle.newest_ms, "decoy"))
 
     def append(self, topic: str, event: Event, partition: int | None = None) -> int:
@@ -116,7 +112,7 @@ class Run:
 
     def list_unread(self) -> list:
         lagging = [each for each in self.inputs if self.kafka.lag(APP_ID, [each])]
-        return [*lagging, *sorted(self.oracle.unread), *sorted(self.unreported)]
+        return [*lagging, *sorted(self.oracle.unread)]
 
     def play(self, round_: Round) -> None:
         simulation, start_s = self.simulation, self.simulation.scheduler.now
@@ -132,6 +128,11 @@ class Run:
     def write_sentinels(self) -> None:
         """Advance each partition to the time at which the last window or session is due."""
         numbers, at_ms = count(_FIRST_SENTINEL), self.oracle.due_ms
+        counts = self.kafka.topics()
+        has_misfit = any(counts[each] != self.design.partitions for each in self.inputs)
+        if not has_misfit and any(each.endswith(PATTERN_REPARTITION_SUFFIX) for each in counts):
+            # Like any empty topic, the repartition topic would hold back these old timestamps.
+            self.create_topic(Step(0, "create misfit", "orders.last"))
         for topic in self.inputs:
             for number in range(partitions := self.kafka.topics()[topic]):
                 keys = map("end{}".format, count())

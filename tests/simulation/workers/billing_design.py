@@ -145,11 +145,6 @@ class Design:
     def has_group_by(self) -> bool:
         return self.has("group_by", "sorted group_by")
 
-    @property
-    def accepts_misfits(self) -> bool:
-        """Whether no table depends on the partition count of the input."""
-        return self.has_group_by or not self.has_tables
-
     def name_output(self, name: str) -> str:
         return f"orders.{name}" if self.has("outputs match") else name
 
@@ -226,7 +221,7 @@ def _draw_round(rng: Random, design: Design, inputs: list[str], events: list[Eve
         faults.append(_draw_fault(rng, after_s, rng.choice(_POINTS)))
     # A topic gets no record in the round that deletes it, so it has been read to its end.
     inputs[:] = [e for e in inputs if ("delete", e) not in [each[1:3] for each in changes]]
-    joining = {"create", "create misfit"} if design.accepts_misfits else {"create"}
+    joining = {"create", "create misfit"}
     created = [each for each in changes if each.action in joining]
     earliest_s = 0 if inputs else created[0].at_s
     times_s = [earliest_s + rng.uniform(0, ROUND_S) for _ in events[len(created) :]]

@@ -40,6 +40,7 @@ from onceflow.engine.adapter.keyword_argument_checks import (
     check_no_topic_options,
     with_checked_arguments,
 )
+from onceflow.engine.adapter.pattern_forwarder import declare_forwarder
 from onceflow.engine.adapter.repartition import declare_group_by
 from onceflow.engine.adapter.stream import Stream
 from onceflow.engine.adapter.topic import Topic, encode_topic_key
@@ -865,6 +866,9 @@ class App(faust.App):
         """
         arguments = joins.JoinArguments(within, grace, how, late, name, partitions)
         return joins.declare_join(self, left, right, arguments)
+
+    def _declare_pattern_forwarder(self, pattern: Any) -> Any:
+        return declare_forwarder(self, pattern)
 
     @with_checked_arguments()
     def group_by(

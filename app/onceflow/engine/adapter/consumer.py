@@ -513,8 +513,9 @@ class Conductor(FaustConductor):
             if agent.isolated_partitions:
                 for name in get_topic_names(agent.channel):
                     self._topic_name_index.setdefault(name, set())
-        for name in get_runtime(self.app).context.topology.patterns:
-            self._topic_name_index.setdefault(name, set())
+        for placeholder, pattern in get_runtime(self.app).context.topology.patterns.items():
+            for name in (placeholder, *(pattern.forwarded or ())):
+                self._topic_name_index.setdefault(name, set())
         return self._topic_name_index
 
     def add(self, topic: TopicT) -> None:

@@ -176,7 +176,9 @@ class AsyncCallManager(EpochListener):
     def add_runner(self, runner: CallRunner, topics: Iterable[str]) -> None:
         """Register an agent's runner for all records of its topics."""
         self.agents[runner.name] = runner
-        for_each_topic(topics, lambda topic: self.by_topic.setdefault(topic, []).append(runner))
+        for_each_topic(
+            topics, lambda topic: self.by_topic.setdefault(topic, []).append(runner), is_reader=True
+        )
 
     def add_run(self, run: RecordRun) -> None:
         """Schedule the async calls for polled records. Pass records in their order of arrival."""

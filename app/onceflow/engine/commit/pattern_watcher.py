@@ -191,7 +191,8 @@ class PatternWatcher:
             if self._context.is_stopping:
                 return
             departed = self.resolver.list_departures(scan)
-            if departed or scan.lost or scan.topics.keys() - self.resolver.joined.keys():
+            added = scan.topics.keys() - self.resolver.joined.keys()
+            if departed or added or scan.lost or scan.forwarded != self.resolver.forwarded:
                 scan = await self._adopt(scan, departed)
             else:
                 self.resolver.apply(scan)
@@ -220,6 +221,8 @@ class PatternWatcher:
                 self.progress.forget_topic(name)
                 if name not in read or name in self._topology.matched_ids:
                     self._forget_topic(name)
+            for agent in self.resolver.forwarders:
+                await agent.maybe_start()
             membership.has_new_counts = True
             await conductor.subscribe_again()
             if not self._context.is_stopping:

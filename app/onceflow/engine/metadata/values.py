@@ -6,7 +6,7 @@ from bisect import bisect_right
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from msgspec import Struct
+from msgspec import UNSET, Struct, UnsetType
 
 from onceflow.decisions.dataflow import Access
 from onceflow.decisions.upgrade.cutover import WindowClosingProgress
@@ -181,11 +181,14 @@ class PatternTopic(Struct, frozen=True):
     Attributes:
         joined_ms: When the topic joined, or 0 if that was at the application's first start.
         is_output: Whether the topic is never read, because a version of the application writes it.
+        is_forwarded: Whether the topic is repartitioned. That outlasts any change of the partition
+            counts, so that no record overtakes those in the repartition topic.
     """
 
     topic_id: str
     joined_ms: int = 0
     is_output: bool = False
+    is_forwarded: bool | UnsetType = UNSET
 
 
 class StateCorrection(Struct, frozen=True):

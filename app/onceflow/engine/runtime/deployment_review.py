@@ -201,6 +201,8 @@ class DeploymentReview:
             or each.topic.endswith(PATTERN_SUFFIX)
             or not topology.find_patterns(each.topic)
         ]
+        own = {each.repartition_topic for each in topology.patterns.values()}
+        changes = [each for each in changes if each.topic not in own]
         return [*changes, *topology_changes.compare_sinks(before, now)]
 
     async def _predict_counts(self, topics: set[str]) -> Mapping[str, int]:

@@ -399,7 +399,7 @@ class _TopologyBuilder:
             tuple(self._notes),
             tuple(sorted(self._runtime.context.topology.joins)),
             tuple(
-                PatternNode(each.regex.pattern, name, tuple(e for e in each if e != name))
+                PatternNode(each.regex.pattern, name, tuple(each.inputs))
                 for name, each in patterns.items()
             ),
         )

@@ -17,7 +17,7 @@ from onceflow.engine.stores.placement_rules import (
     TopicEvidence,
 )
 from onceflow.errors import DeserializationError
-from onceflow.ids import Partition
+from onceflow.ids import PATTERN_REPARTITION_SUFFIX, Partition
 from onceflow.kafka.partitioner import PARTITIONERS, partition_for, partitions_for
 from onceflow.kafka.records import RecordRun
 from onceflow.observe.diagnostic_kinds import DiagnosticKind
@@ -95,6 +95,8 @@ class PartitionCheck:
 
     def name_source(self, topic: str) -> str:
         """Return the name under which evidence is kept. The topics of a pattern share theirs."""
+        if topic.endswith(PATTERN_REPARTITION_SUFFIX):
+            return topic.removesuffix(REPARTITION_SUFFIX)
         patterns = self.context.topology.find_patterns(topic)
         return patterns[0].placeholder if patterns else topic
 
@@ -118,7 +120,9 @@ class PartitionCheck:
 
     def is_grouped(self, topic: str) -> bool:
         """Return whether ``group_by`` has placed the records of ``topic`` by their keys."""
-        is_named = topic.endswith(REPARTITION_SUFFIX) and not topic.endswith(DEDUPLICATED_SUFFIX)
+        is_named = topic.endswith(REPARTITION_SUFFIX) and not topic.endswith(
+            (DEDUPLICATED_SUFFIX, PATTERN_REPARTITION_SUFFIX)
+        )
         return is_named and topic in self.context.topology.repartition_topics
 
     def find_choices(

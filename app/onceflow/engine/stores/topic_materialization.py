@@ -285,4 +285,4 @@ def make_agent_wait_for_tables(agent: Any, sources: Iterable[Any], waits: TableW
     def add_waits(topic: str) -> None:
         waits.add_wait_rule(topic, followers, global_topics, agent.wait_s * 1000)
 
-    for_each_topic(agent.channel.topics if connections.reads else (), add_waits)
+    for_each_topic(agent.channel.topics if connections.reads else (), add_waits, is_reader=True)

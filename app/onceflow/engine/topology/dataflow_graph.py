@@ -114,8 +114,8 @@ class DataflowGraph:
         self._on_change = on_change
         self.origins: dict[str, set[str]] = {}
         self._named_origins: dict[str, set[str]] = {}
-        self._pattern_origins: dict[str, set[str]] = {}
-        """The placeholders of the patterns whose records are forwarded to a topic."""
+        self._pattern_origins: dict[str, dict[int, MatchedTopics]] = {}
+        """The lists of the patterns whose records are forwarded to a topic."""
         self.sortable: set[str] = set()
         self.join_steps: dict[str, list[str]] = {}
         self.joins: dict[str, JoinTopics] = {}
@@ -357,9 +357,8 @@ class DataflowGraph:
         self._expected = self._flow = None
 
     def on_patterns_changed(self) -> None:
-        for topic, names in self._pattern_origins.items():
-            lists = [self._topology.patterns[each] for each in names]
-            self.origins[topic] = self._named_origins.get(topic, set()).union(*lists)
+        for topic, lists in self._pattern_origins.items():
+            self.origins[topic] = self._named_origins.get(topic, set()).union(*lists.values())
         self._invalidate()
 
     def add_stored_edges(self, edges: Iterable[StoredEdge]) -> None:
@@ -587,7 +586,7 @@ class DataflowGraph:
             self._derived |= derived
             self.origins.setdefault(topic, set()).update(added)
             if isinstance(sources, MatchedTopics):
-                self._pattern_origins.setdefault(topic, set()).add(sources.placeholder)
+                self._pattern_origins.setdefault(topic, {})[id(sources)] = sources
             else:
                 self._named_origins.setdefault(topic, set()).update(added)
             if (

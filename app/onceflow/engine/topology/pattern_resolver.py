@@ -11,7 +11,9 @@ import re
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from dataclasses import dataclass
 from statistics import mode
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from msgspec import UNSET
 
 from onceflow.decisions.dataflow import Access
 from onceflow.decisions.topic_patterns import (
@@ -32,7 +34,7 @@ from onceflow.engine.metadata.upgrade_records import find_role, find_stored_edge
 from onceflow.engine.metadata.values import PatternTopic
 from onceflow.engine.topology.internal_topics import InternalTopicDetector, TopicOwner
 from onceflow.errors import ConfigError
-from onceflow.ids import LATE_SUFFIX, is_same_topic
+from onceflow.ids import LATE_SUFFIX, PATTERN_REPARTITION_SUFFIX, is_same_topic
 from onceflow.observe.diagnostic_kinds import DiagnosticKind
 from onceflow.output_name_suffix import iter_names_in_copy, list_name_suffixes, remove_name_suffix
 
@@ -44,6 +46,17 @@ if TYPE_CHECKING:
 
 _LOOKUP_DELAYS_S: Final = (0, 1.0, 1.0)
 """A known topic counts as deleted only if all these lookups lack it, because a broker may lag."""
+
+_OWN_PARTITIONING: Final = frozenset(
+    {
+        DiagnosticKind.TABLE_KEY_SPLIT,
+        DiagnosticKind.TABLE_KEY_ELSEWHERE,
+        DiagnosticKind.RECORD_KEY_ELSEWHERE,
+        DiagnosticKind.PARTITIONERS_DIFFER,
+        DiagnosticKind.PARTITIONER_CHANGED,
+    }
+)
+"""A program that ignores one of these may rely on partitions that its producers choose."""
 
 
 class Rejection(NamedTuple):
@@ -59,6 +72,7 @@ class PatternScan(NamedTuple):
 
     Fields:
         topics: The topics that the patterns must read.
+        forwarded: For each pattern that repartitions, by its placeholder, the topics concerned.
         deleted: The former ids of the topics that were read, and are gone or recreated.
         lost: Describes the deleted topics that are not known to have been processed to their end.
         reports: The keys of the workers' reports on deleted topics.
@@ -71,6 +85,7 @@ class PatternScan(NamedTuple):
     """
 
     topics: dict[str, TopicDescription]
+    forwarded: dict[str, list[str]]
     deleted: dict[str, str]
     lost: dict[str, str]
     reports: Collection[str]
@@ -98,6 +113,8 @@ class PatternResolver:
         self.context, self.backup = self.dependence.context, self.dependence.offset_backup
         self._graph, self._topology = self.dependence.graph, self.context.topology
         self.joined: dict[str, TopicDescription] = {}
+        self.forwarded: dict[str, list[str]] = {}
+        self.forwarders: list[Any] = []
         self._examined: Mapping[str, PatternTopic] = {}
         self._deleted: set[tuple[str, str]] = set()
         self._peer: OffsetBackup | None = None
@@ -153,8 +170,10 @@ class PatternResolver:
                 del found[name]
         for pattern in self._topology.patterns.values() if is_start else ():
             has_match = any(map(pattern.regex.match, found))
-            await self._plan_placeholder(pattern, found if has_match else undecided, members)
-        rejected = self._find_rejections(found)
+            await self._plan_placeholder(pattern, found if has_match else undecided, members, peer)
+        is_new = is_start and metadata.get(kinds.MANIFEST) is None
+        misfits = self._find_misfits(found, stored, names)
+        rejected = self._find_rejections(found, misfits, names, is_frozen=bool(peer) and not is_new)
         rejected |= {n: _reject_lookalike(n) for n in skipped if owners[n] is TopicOwner.UNKNOWN}
         rejected |= await self._find_cut_off_inputs(outputs, metadata)
         topics = {name: found[name] for name in sorted(found.keys() - rejected.keys())}
@@ -162,6 +181,13 @@ class PatternResolver:
         settled = {*topics, *outputs, *refused, *skipped}
         return PatternScan(
             topics=topics,
+            forwarded={
+                name: forwarded
+                for name, pattern in self._topology.patterns.items()
+                if (forwarded := [each for each in topics if name in misfits.get(each, ())])
+                or pattern.repartition_topic in names
+                or name in self.forwarded
+            },
             deleted=deleted,
             lost=self._find_losses(gone, metadata),
             reports=[*metadata.scan(kinds.PATTERN_PROGRESS)],
@@ -333,7 +359,11 @@ class PatternResolver:
         return {count for name in names if (count := counts.get(name) or plans[name].partitions)}
 
     async def _plan_placeholder(
-        self, pattern: MatchedTopics, found: Mapping[str, TopicDescription], members: set[str]
+        self,
+        pattern: MatchedTopics,
+        found: Mapping[str, TopicDescription],
+        members: set[str],
+        peer: MetadataRecords,
     ) -> None:
         """Choose the count of a pattern's placeholder topic, which its new tables get too."""
         creator, name = self.topic_creator, pattern.placeholder
@@ -341,6 +371,8 @@ class PatternResolver:
         await creator.predict_partition_counts([name, *changelogs, *inputs])
         matching = {each for each in found if pattern.regex.match(each)}
         counts = sorted(found[each].partition_count for each in matching & members or matching)
+        for metadata in (peer, self.backup.store.snapshot):
+            counts = _list_repartition_counts(metadata, matching) or counts
         fitting = self._get_counts(changelogs) or self._get_counts(inputs)
         if existing := creator.partition_counts.get(name):
             count, fitting = existing, fitting or {*counts}
@@ -363,39 +395,76 @@ class PatternResolver:
         if self._placeholder_error is not None:
             raise self._placeholder_error
 
-    def _find_rejections(self, found: Mapping[str, TopicDescription]) -> dict[str, Rejection]:
-        needed: dict[str, set[int]] = {}
-        for name, pattern in self._topology.patterns.items():
-            if changelogs := self._find_state(pattern)[0]:
-                needed[name] = self._get_counts(changelogs) or self._get_counts([name])
-        known = self.backup.known_topics
+    def _find_misfits(
+        self,
+        found: Mapping[str, TopicDescription],
+        stored: Mapping[str, PatternTopic],
+        names: Collection[str],
+    ) -> dict[str, dict[str, int]]:
+        """Map each topic to the patterns that repartition it, as placeholders with their counts."""
+        known, misfits = self.backup.known_topics, dict[str, dict[str, int]]()
+        for key, pattern in self._topology.patterns.items():
+            changelogs = self._find_state(pattern)[0]
+            wanted = self._get_counts(changelogs) or self._get_counts([key])
+            for name in filter(pattern.regex.match, found):
+                # A topic that has grown stays, and the guard of partition counts deals with it.
+                before = [e for e in (known.get(name), self.joined.get(name)) if e is not None]
+                counts = {found[name].partition_count}.union(
+                    each.partition_count for each in before if _has(found, name, each.topic_id)
+                )
+                at = stored.get(name)
+                if at and _has(found, name, at.topic_id):
+                    stays = at.is_forwarded and pattern.repartition_topic in names
+                else:
+                    stays = name in self.forwarded.get(key, ()) and _has(
+                        found, name, self.joined[name].topic_id
+                    )
+                if stays or (changelogs and wanted.isdisjoint(counts)):
+                    misfits.setdefault(name, {})[key] = max(wanted, default=0)
+        return misfits
+
+    def _find_rejections(
+        self,
+        found: Mapping[str, TopicDescription],
+        misfits: Mapping[str, Mapping[str, int]],
+        names: Collection[str],
+        *,
+        is_frozen: bool,
+    ) -> dict[str, Rejection]:
+        """``is_frozen`` says that the program must stay as another version knows it."""
         rejected: dict[str, Rejection] = {}
         for name, topic in sorted(found.items()):
-            # A topic that has grown stays, and the guard of partition counts deals with it.
-            before = [e for e in (known.get(name), self.joined.get(name)) if e is not None]
-            counts = {topic.partition_count}.union(
-                each.partition_count for each in before if _has(found, name, each.topic_id)
-            )
-            if rejection := self._judge(topic, counts, needed):
+            for key, count in misfits.get(name, {}).items():
+                pattern = self._topology.patterns[key]
+                is_added = pattern.repartition_topic not in names and key not in self.forwarded
+                if obstacle := self._find_obstacle(pattern, name, is_frozen=is_frozen and is_added):
+                    rejected[name] = Rejection(
+                        f"it has {topic.partition_count} partitions, the tables have {count}, "
+                        f"and it cannot be repartitioned {obstacle}",
+                        f"copy its records, with their keys, to a matching topic with {count} "
+                        "partitions, move its producers there, and delete it",
+                    )
+            if name not in rejected and (rejection := self._admit(topic, misfits.get(name, {}))):
                 rejected[name] = rejection
         return rejected
 
-    def _judge(
-        self, topic: TopicDescription, counts: set[int], needed: Mapping[str, set[int]]
-    ) -> Rejection | None:
+    def _find_obstacle(self, pattern: MatchedTopics, name: str, *, is_frozen: bool) -> str:
+        """Say why a topic cannot be repartitioned by its keys, or return ""."""
+        ignored = {each.partition(":")[0] for each in self.context.settings.ignore_diagnostics}
+        if own := sorted(ignored & _OWN_PARTITIONING):
+            return f"by key, because the program ignores {own[0]}"
+        if pattern.placeholder in self._topology.selectively_timed_topics:
+            return "for a pattern with both select= and time="
+        if pattern.readers.has_affected(name):
+            return "before the worker is started again, because it was recreated"
+        return "before the blue/green upgrade is finished" if is_frozen else ""
+
+    def _admit(self, topic: TopicDescription, forwarding: Collection[str]) -> Rejection | None:
         if topic.is_read_denied:
             return Rejection("the Read ACL for it is missing", "grant the ACL", is_denied=True)
-        patterns = self._topology.find_patterns(topic.name)
-        for wanted in [needed[e.placeholder] for e in patterns if e.placeholder in needed]:
-            if wanted.isdisjoint(counts):
-                return Rejection(
-                    f"it has {topic.partition_count} partitions, and the tables have {max(wanted)}",
-                    f"copy its records, with their keys, to a matching topic with {max(wanted)} "
-                    "partitions, move its producers there, and delete it",
-                )
         try:
-            for pattern in patterns:
-                pattern.register(topic.name)
+            for pattern in self._topology.find_patterns(topic.name):
+                pattern.register(topic.name, is_forwarded=pattern.placeholder in forwarding)
         except ConfigError as error:
             cause = str(error).partition(". No records were processed")[0]
             return Rejection(cause[0].lower() + cause[1:], "make the declarations agree")
@@ -427,7 +496,11 @@ class PatternResolver:
             else:
                 creator.mark_topic_existing(name, topic)
                 topology.matched_ids[name] = topic.topic_id
-        if added or departed:
+        for name in sorted(scan.forwarded.keys() - self.forwarded.keys()):
+            app: Any = self.context.app
+            self.forwarders.append(app._declare_pattern_forwarder(topology.patterns[name]))  # noqa: SLF001 - no public API
+        if added or departed or scan.forwarded != self.forwarded:
+            self.forwarded = scan.forwarded
             self._set_lists(self.joined)
         self._deleted -= {(name, each.topic_id) for name, each in added.items()}
         self._examined, self._news = scan.stored, None
@@ -439,16 +512,27 @@ class PatternResolver:
 
     def _set_lists(self, topics: Collection[str]) -> None:
         for pattern in self._topology.patterns.values():
-            pattern[:] = sorted(filter(pattern.regex.match, topics)) or [pattern.placeholder]
+            forwarded = self.forwarded.get(pattern.placeholder, ())
+            direct = sorted(e for e in topics if pattern.regex.match(e) and e not in forwarded)
+            if pattern.forwarded is not None:
+                pattern.forwarded[:] = forwarded or [pattern.placeholder]
+                direct.append(pattern.repartition_topic)
+            pattern[:] = direct or [pattern.placeholder]
         self._graph.on_patterns_changed()
+
+    def _is_forwarded(self, name: str) -> bool:
+        return any(name in each for each in self.forwarded.values())
 
     def _prepare_claim(self, scan: PatternScan) -> None:
         joined_ms = self._topology.joined_ms
         records: dict[str, PatternTopic | None] = dict.fromkeys(scan.deleted)
         records |= {n: PatternTopic(e.topic_id, is_output=True) for n, e in scan.outputs.items()}
         for name, topic in self.joined.items():
-            if name not in scan.stored or name in scan.deleted:
-                records[name] = PatternTopic(topic.topic_id, joined_ms.get(name, 0))
+            stored = None if name in scan.deleted else scan.stored.get(name)
+            is_forwarded = self._is_forwarded(name) or UNSET
+            if stored is None or (is_forwarded and not stored.is_forwarded):
+                at_ms = joined_ms.get(name, 0)
+                records[name] = PatternTopic(topic.topic_id, at_ms, is_forwarded=is_forwarded)
         # What stops this worker must stop the next one too.
         kept = {*scan.lost, *(each for each in scan.rejected if not self.is_ignored(each))}
         self.backup.pattern_topics = {n: each for n, each in records.items() if n not in kept}
@@ -472,7 +556,11 @@ class PatternResolver:
         metadata, edges = self.backup.store.snapshot, len(self._graph.stored)
         if self._news is None or self._news[0] is not metadata or self._news[1] != edges:
             is_new = any(
-                not (each.is_output or _has(self.joined, name, each.topic_id))
+                not each.is_output
+                and (
+                    not _has(self.joined, name, each.topic_id)
+                    or bool(each.is_forwarded) != self._is_forwarded(name)
+                )
                 and each != self._examined.get(name)
                 for name, each in self._read_list(metadata).items()
             )
@@ -483,6 +571,15 @@ class PatternResolver:
 
 def _has(topics: Mapping[str, TopicDescription], name: str, topic_id: str) -> bool:
     return name in topics and is_same_topic(topics[name].topic_id, topic_id)
+
+
+def _list_repartition_counts(metadata: MetadataRecords, topics: Collection[str]) -> list[int]:
+    """Return the counts to which a version repartitions, if it does so with any of ``topics``."""
+    stored = metadata.scan(kinds.PATTERN_TOPIC)
+    if not any(stored[each].is_forwarded for each in topics if each in stored):
+        return []
+    known = metadata.scan(kinds.TOPIC).items()
+    return sorted(e.partition_count for n, e in known if n.endswith(PATTERN_REPARTITION_SUFFIX))
 
 
 def _reject_lookalike(name: str) -> Rejection:

@@ -65,6 +65,7 @@ def new_topic(program, random):
     """It is created in the middle of the input, just before its first record."""
     program.is_pattern = True
     program.topics.append(NEW)
+    program.added_partitions = random.choice((0, 1, 2))
 
 
 @feature(0.1)

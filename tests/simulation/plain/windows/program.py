@@ -129,6 +129,7 @@ class Program:
     time_form: str | None = None
     topics: list[str] = field(default_factory=lambda: ["usage.acme"])
     is_pattern: bool = False
+    added_partitions: int = 0
     route: str = "direct"
     tables: list[Table] = field(default_factory=list)
     is_aggregated: bool = False
@@ -143,7 +144,12 @@ class Program:
     def inputs(self):
         names = [*self.topics * bool(self.tables), *JOINED * bool(self.join)]
         keyed_by = "customer" if self.route == "direct" else "device"
-        return {name: Input(keyed_by, self.partitions, is_new=name == NEW) for name in names}
+        return {
+            name: Input(keyed_by, self.count_partitions(name), is_new=name == NEW) for name in names
+        }
+
+    def count_partitions(self, topic):
+        return self.partitions + self.added_partitions * (topic == NEW)
 
     @property
     def join_interval_ms(self):

@@ -101,7 +101,7 @@ def _complete(serial, draft, program):
 
 def _place(draft, program):
     key = draft.customer if program.route == "direct" else draft.device
-    return key, partition_for(key.encode(), program.partitions)
+    return key, partition_for(key.encode(), program.count_partitions(draft.topic))
 
 
 def _find_origin_ms(program):
