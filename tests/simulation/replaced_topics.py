@@ -9,11 +9,11 @@ from functools import partial
 import faust
 
 from onceflow.engine.runtime.runtime import get_runtime
+from onceflow.operate.record_search import RecordSearch
 from onceflow.operate.reset.execute import collect_app_state, execute_reset
 from onceflow.operate.reset.idempotency_keys import add_unrecorded_move_to_reset_plan
 from onceflow.operate.reset.lost_input import iter_lost_input
 from onceflow.operate.reset.planning import ResetRequest, ResetStartPosition, plan_reset
-from onceflow.operate.reset.record_search import RecordSearch
 from onceflow.operate.stopped_app.lockout_plan import TableResetMode
 from onceflow.simulation.runner import temporary_run_directory
 from onceflow.simulation.simulation import Simulation

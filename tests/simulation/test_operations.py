@@ -30,9 +30,10 @@ def expect_no_problems(requests):
     assert not {each.seed: each.problems for each in outcomes if each.problems}
 
 
-def test_a_sample_of_sequences_is_exact():
-    designs = map(msgspec.to_builtins, SAMPLE)
-    expect_no_problems({"seed": n, "design": each} for n, each in enumerate(designs))
+@pytest.mark.parametrize("is_careless", [False, True])
+def test_a_sample_of_sequences_is_exact(is_careless):
+    designs = enumerate(map(msgspec.to_builtins, SAMPLE))
+    expect_no_problems({"seed": n, "design": e, "is_careless": is_careless} for n, e in designs)
 
 
 @pytest.mark.parametrize(
@@ -47,8 +48,9 @@ def test_sequences_that_once_failed_are_exact(seed):
 
 
 @pytest.mark.long
-def test_drawn_sequences_are_exact():
-    expect_no_problems({"seed": seed} for seed in range(60))
+@pytest.mark.parametrize("is_careless", [False, True])
+def test_drawn_sequences_are_exact(is_careless):
+    expect_no_problems({"seed": seed, "is_careless": is_careless} for seed in range(60))
 
 
 @pytest.mark.long

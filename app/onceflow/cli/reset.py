@@ -1,6 +1,6 @@
 """``onceflow reset``: empties a stopped application's tables and sets its offsets.
 
-``operate.reset.review`` plans the reset, and ``operate.reset.execute`` performs it.
+``operate.reset_review`` plans the reset, and ``operate.reset.execute`` performs it.
 """
 
 from __future__ import annotations
@@ -173,7 +173,7 @@ def reset(
     """
     from onceflow.operate.reset.execute import execute_reset
     from onceflow.operate.reset.planning import check_reset_allowed
-    from onceflow.operate.reset.review import review_reset
+    from onceflow.operate.reset_review import review_reset
     from onceflow.operate.stopped_app.fencing import fence_earlier_reset
 
     request = begin.to_request()

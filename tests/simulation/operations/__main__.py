@@ -42,6 +42,8 @@ def format_statistics(paths: Counter[str]) -> str:
         cells = (f"{paths[f'operation.{name}.{each}']:{len(each) + 2}}" for each in COLUMNS)
         lines.append(f"{name:20}{''.join(cells)}")
     alerts = [f"{e[6:]} {paths[e]}" for e in sorted(paths) if e.startswith("alert.")]
+    harms = [f"{e[5:]} {paths[e]}" for e in sorted(paths) if e.startswith("harm.")]
+    lines += [f"refused harms: {', '.join(harms)}"] if harms else []
     return "\n".join([*lines, f"true alerts and errors: {', '.join(alerts) or 'none'}"])
 
 

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import replace
 
 from onceflow.ids import Partition
 from simulation.operations.design import Step
 from simulation.operations.installation import Installation, Version
-from simulation.operations.ledger import require
+from simulation.operations.ledger import Books, require
 from simulation.operations.procedures import Operator
 from simulation.operations.terminal import Result
 from simulation.operations.wallet import INPUT
@@ -57,6 +58,8 @@ class CarelessOperator(Operator):
         prepare()
         result = self._run_once(line, version, needs_stop=needs_stop)
         self._count(name, "refused" if result.code else "done")
+        for harm in set(re.findall(r"--accept (\w+)", result.messages)):
+            self._scheduler.count_path(f"harm.{harm}")
         return None if result.code else result
 
     def _run_once(self, line: str, version: Version | None, *, needs_stop: bool) -> Result:
@@ -68,8 +71,14 @@ class CarelessOperator(Operator):
     def _format_reset(self) -> str:
         return self._random.choice(("", "", "--keep-tables", "--keep-tables --to 1h"))
 
+    def _reprocess(self, result: Result, books: Books, repeated) -> None:
+        is_reset = result.line.startswith("reset")
+        require(not (is_reset and self._ledger.books.corrections), "imported amounts lost")
+        super()._reprocess(result, books, repeated)
+
     def _format_import(self) -> str:
-        return ""
+        # With records waiting, an import must be told where its file ends.
+        return self._random.choice(("", "--to kept"))
 
     def _rescale(self) -> None:
         site = self._site

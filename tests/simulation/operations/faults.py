@@ -11,9 +11,9 @@ from onceflow.coordinator import transaction_log_state_machine
 from onceflow.coordinator.messages import Leased
 from onceflow.engine.intake import misrouted_records
 from onceflow.errors import DataAtRisk
+from onceflow.operate import reset_review
 from onceflow.operate.dlq import key_placement
 from onceflow.operate.rescale import execute
-from onceflow.operate.reset import planning
 from simulation.operations.design import Design, Step
 
 _BAD = {"has_bad_payments": True}
@@ -36,7 +36,7 @@ def _replay_to_the_old_partition(patch: pytest.MonkeyPatch) -> None:
 
 
 def _allow_a_reset_after_a_replay(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(planning, "block_reset_if_redrives_duplicate", lambda plan, *_: plan)
+    patch.setattr(reset_review, "block_reset_if_redrives_duplicate", lambda plan, *_: plan)
 
 
 def _refuse_after_the_rescale(patch: pytest.MonkeyPatch) -> None:

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
 
+from onceflow.environment import env
 from simulation.operations.design import Step
 from simulation.operations.installation import OUTPUT_PARTITIONS, Installation, Version
 from simulation.operations.ledger import ACCOUNTS, Books, require
@@ -24,8 +26,11 @@ FINAL_REFUSALS = (
 )
 """Advice which means that the operation cannot be done."""
 
-_ACCEPTABLE = ("repeated_rows", "superseded")
-"""The consumers of the sinks discard repeated rows, and a sum does not depend on order."""
+_ACCEPTABLE = ("repeated_rows", "superseded", "reordered_input", "lost_input")
+"""The consumers of the sinks discard repeated rows, and a sum does not depend on order.
+
+No input expires for this operator, so only imported corrections can be lost.
+"""
 
 
 class Savepoint(NamedTuple):
@@ -305,6 +310,7 @@ class Operator:
             ledger.check_new_entries()
             rows = [f"{each},{ledger.balances[each] + cents}" for each, cents in amounts.items()]
             path.write_text("\n".join(["account,cents", *rows]))
+            os.utime(path, (env.time(), env.time()))
 
         line = f"state import MODULE:APP {TABLE} {path} --key account --existing {existing}"
         line += f" {self._format_import()} --execute"

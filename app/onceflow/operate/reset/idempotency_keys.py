@@ -10,8 +10,8 @@ from onceflow.decisions.harms import Harm, HarmName
 from onceflow.engine.metadata.first_topic_ids import UNKNOWN_FIRST_IDS, iter_first_id_records
 from onceflow.engine.metadata.stored_facts import find_history
 from onceflow.engine.runtime.topology_description import EdgeKind, find_reachable_nodes
+from onceflow.operate.repeated_effects import find_idempotency_key_users
 from onceflow.operate.reset.planning import ResetPlan, ResetRequest, ResetStartPosition
-from onceflow.operate.reset.repeated_effects import find_idempotency_key_users
 from onceflow.operate.stopped_app.lockout_plan import TableResetMode
 from onceflow.operate.stopped_app.state import StoppedAppState
 

@@ -17,8 +17,8 @@ from onceflow.engine.metadata.upgrade_records import find_version_info
 from onceflow.engine.runtime.topology_description import EdgeKind, find_reachable_nodes
 from onceflow.engine.topology.internal_topics import is_internal_topic
 from onceflow.ids import Partition, is_same_topic
+from onceflow.operate.record_search import RecordSearch
 from onceflow.operate.reset.planning import ResetPlan, ResetRequest
-from onceflow.operate.reset.record_search import RecordSearch
 from onceflow.operate.stopped_app.lockout_plan import TableResetMode
 from onceflow.operate.stopped_app.state import StoppedAppState
 

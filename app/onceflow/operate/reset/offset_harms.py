@@ -8,8 +8,8 @@ from dataclasses import replace
 from onceflow.decisions.harms import Harm, HarmName
 from onceflow.engine.runtime.topology_description import EdgeKind, find_reachable_nodes
 from onceflow.ids import Partition
+from onceflow.operate.record_search import RecordSearch
 from onceflow.operate.reset.planning import ResetPlan, ResetRequest
-from onceflow.operate.reset.record_search import RecordSearch
 from onceflow.operate.stopped_app.state import StoppedAppState
 
 

@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Final
 from onceflow.decisions.harms import Harm, HarmName
 from onceflow.engine.metadata import kinds
 from onceflow.ids import Partition
+from onceflow.operate.record_search import RecordSearch
+from onceflow.operate.repeated_effects import find_idempotency_key_users, iter_row_harms
 from onceflow.operate.reset.offset_harms import may_reach_table
 from onceflow.operate.reset.planning import ResetStartPosition
-from onceflow.operate.reset.record_search import RecordSearch
-from onceflow.operate.reset.repeated_effects import find_idempotency_key_users, iter_row_harms
 from onceflow.operate.savepoint.idempotency_keys import (
     find_callbacks_with_new_keys,
     find_topics_with_new_keys,

@@ -19,8 +19,8 @@ from onceflow.ids import Offset, Partition
 from onceflow.kafka.admin import describe_group
 from onceflow.kafka.changelog_reader import ReaderPool
 from onceflow.operate.progress_reporting import PrintLine
+from onceflow.operate.record_search import RecordSearch
 from onceflow.operate.reset.planning import ResetRequest, ResetStartPosition
-from onceflow.operate.reset.record_search import RecordSearch
 from onceflow.operate.savepoint.anchors import (
     Anchor,
     hash_records,

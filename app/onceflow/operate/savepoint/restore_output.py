@@ -16,9 +16,9 @@ from onceflow.engine.runtime.topology_description import (
 )
 from onceflow.ids import Partition, is_same_topic
 from onceflow.operate.progress_reporting import pluralize
+from onceflow.operate.record_search import RecordSearch
+from onceflow.operate.repeated_effects import iter_upsert_notices
 from onceflow.operate.reset.planning import may_be_processed
-from onceflow.operate.reset.record_search import RecordSearch
-from onceflow.operate.reset.repeated_effects import iter_upsert_notices
 from onceflow.operate.savepoint.restore_plan import OffsetSource, RestorePlan, SupersededRange
 from onceflow.output_name_suffix import has_name_suffix
 

@@ -10,10 +10,12 @@ from typing import Any, Final, NamedTuple
 from onceflow.decisions.harms import list_accepted_harms
 from onceflow.engine.runtime.runtime import EngineRuntime, get_runtime
 from onceflow.operate.progress_reporting import pluralize
+from onceflow.operate.record_search import RecordSearch
 from onceflow.operate.repair.changelog_check import (
     add_repairs_to_reset_plan,
     block_reset_if_kept_tables_are_lost,
 )
+from onceflow.operate.repeated_effects import iter_row_harms, iter_upsert_notices
 from onceflow.operate.replayed_copies import find_separated_copies
 from onceflow.operate.reset.execute import collect_app_state
 from onceflow.operate.reset.idempotency_keys import (
@@ -34,8 +36,6 @@ from onceflow.operate.reset.planning import (
     block_reset_if_redrives_duplicate,
     plan_reset,
 )
-from onceflow.operate.reset.record_search import RecordSearch
-from onceflow.operate.reset.repeated_effects import iter_row_harms, iter_upsert_notices
 from onceflow.operate.reset.rescaled_input import block_reset_if_input_is_misread
 from onceflow.operate.stopped_app.state import StoppedAppState
 from onceflow.operate.upgrade.dead_letter_impact import add_version_effects_to_reset_plan
