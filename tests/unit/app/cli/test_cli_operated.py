@@ -12,7 +12,7 @@ from onceflow.cli import console_output, shared_options
 from onceflow.cli.console_output import format_utc_time, print_table
 from onceflow.cli.dead_letter_formatting import (
     build_redrive_document,
-    format_late_record_warnings,
+    format_replay_notes,
     print_dead_letters,
     print_redrive_result,
     summarize_dead_letter,
@@ -41,6 +41,7 @@ from onceflow.operate.dlq.late_records import (
     LateRedriveReport,
 )
 from onceflow.operate.dlq.redrive import PlannedRedrive, RedriveStatus
+from onceflow.operate.dlq.replay_harms import ReplayReview
 from onceflow.operate.progress_reporting import create_progress_reporter
 from onceflow.operate.records.json_records import encode_bytes_for_json
 from onceflow.operate.reset.planning import DuplicatedOutputs, ResetPlan
@@ -129,7 +130,7 @@ def test_a_dlq_replay_is_printed_readably_and_its_json_has_counts(capsys):
         LateDeadLetterSummary("alarms", 1, LateRecordOutcome.FIRES_AT_ONCE, None),
     ]
     late = LateRedriveReport({letter().place: ("alarms", "hour", "minute")}, tables)
-    document = build_redrive_document(box, plan, late, False, 0, False)
+    document = build_redrive_document(box, plan, ReplayReview(late=late), [], False, 0, False)
     assert document["letters"][0]["late_for"] == ["alarms", "hour", "minute"]
     assert document["late"][0] == {
         "table": "minute",
@@ -137,10 +138,9 @@ def test_a_dlq_replay_is_printed_readably_and_its_json_has_counts(capsys):
         "fate": "late_topic",
         "late_topic": "too-late",
     }
-    said = " ".join(format_late_record_warnings(late))
-    for part in ("too-late", "only counted", "fires immediately", "--time now"):
-        assert part in said
-    assert [*format_late_record_warnings(LateRedriveReport({}, []))] == []
+    (note,) = format_replay_notes(ReplayReview(late=late))
+    assert "fires immediately" in note
+    assert [*format_replay_notes(ReplayReview())] == []
     assert (document["ready"], document["refused"], document["already_replayed"]) == (1, 1, 0)
     print_redrive_result(document)
     shown = capsys.readouterr().out
@@ -157,9 +157,7 @@ def test_many_dead_letters_are_grouped_by_kind(capsys):
         PlannedRedrive(letter(place=DeadLetterId(0, n), error=error), RedriveStatus.READY)
         for n, error in enumerate(errors)
     ]
-    print_redrive_result(
-        build_redrive_document(box, plan, LateRedriveReport({}, []), False, 0, False)
-    )
+    print_redrive_result(build_redrive_document(box, plan, ReplayReview(), [], False, 0, False))
     shown = capsys.readouterr().out.splitlines()
     assert shown == [
         "1,032 dead-letter records would be replayed",
