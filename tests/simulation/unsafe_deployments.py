@@ -295,12 +295,12 @@ SCENARIOS = {
 }
 
 
-def play(name: str) -> str:
+def play(name: str, scenarios=SCENARIOS) -> str:
     """Run the scenario with this name, and describe its failure; "" if it passes."""
     with temporary_run_directory() as directory, pytest.MonkeyPatch.context() as patch:
         simulation = Simulation(0, directory)
         try:
-            simulation.run(lambda: SCENARIOS[name](Shop(simulation, patch)))
+            simulation.run(lambda: scenarios[name](Shop(simulation, patch)))
         except AssertionError:
             return traceback.format_exc(-4)
         return " ".join(map(str, simulation.problems))

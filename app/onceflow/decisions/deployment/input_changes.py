@@ -11,6 +11,7 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 from onceflow.decisions.deployment.rules import Change, ChangeKind
 from onceflow.decisions.upgrade.standby_planning import UpgradeVersionPair
 from onceflow.decisions.upgrade.table_manifest import (
+    TIMESTAMP_FIELD,
     EventTime,
     Locator,
     ProgramDefinition,
@@ -98,6 +99,11 @@ def with_other_inputs(pairing: UpgradeVersionPair) -> UpgradeVersionPair:
         found[name] = describe_refused_inputs(owner, old, new, program.ignored)
         if found[name] and old and new:
             retimed[name] = (*retimed.get(name, ()), *_list_retimed_topics(old, new))
+        fields = {e.traits.get(TIMESTAMP_FIELD) for e in (table, active.tables[source])}
+        if len(fields - {None}) > 1:
+            retimed[name] = (*retimed.get(name, ()), "")  # The time of no topic has changed.
+    # The timers of an outer join have the time of its buffer.
+    retimed |= {n: retimed[e.owner] for n, e in standby.tables.items() if retimed.get(e.owner)}
     return pairing._replace(other_inputs=found, retimed=retimed)
 
 

@@ -36,6 +36,9 @@ Version 2 added edges, 3 the fields of classes, 5 the program, and 6 its options
 its tables. Version 4 added nothing.
 """
 
+TIMESTAMP_FIELD: Final = "timestamp field"
+"""The trait that says from where an aggregate takes the times of its records."""
+
 
 class TtlDefinition(Struct, frozen=True):
     """A table's time-to-live (TTL) settings.

@@ -14,7 +14,12 @@ from typing import TYPE_CHECKING, Any, Final, get_origin
 from onceflow.decisions.dataflow import AGENT, CALLBACK, Access
 from onceflow.decisions.joins.stream_join import JoinInterval
 from onceflow.decisions.upgrade.standby_planning import DataflowProcessor
-from onceflow.decisions.upgrade.table_manifest import Manifest, TableDefinition, TtlDefinition
+from onceflow.decisions.upgrade.table_manifest import (
+    TIMESTAMP_FIELD,
+    Manifest,
+    TableDefinition,
+    TtlDefinition,
+)
 from onceflow.engine.stores.table_base import StoredTable
 from onceflow.engine.stores.window_expiry import ExpiryTimeSource
 from onceflow.engine.tables.stream_join_table import StreamJoinBufferTable
@@ -243,7 +248,7 @@ def _describe_aggregate(aggregate: WindowedAggregate) -> dict[str, str]:
     traits = {
         "key field": spec.key or "none",
         "value field": spec.value or "none",
-        "timestamp field": spec.timestamp,
+        TIMESTAMP_FIELD: spec.timestamp,
         "aggregates": ", ".join(("count", *spec.numbers)),
     }
     if spec.gap_ms is not None:

@@ -210,12 +210,6 @@ def _iter_unknown_of_changes(
             "Whether you need dead letters from a removed topic. Only the running version can "
             "replay them, so do that first ('onceflow dlq list')."
         )
-    if ChangeKind.EVENT_TIME_CHANGED in kinds_found:
-        yield (
-            "Whether the open windows of both versions hold the same records at the cutover. They "
-            "do if input flows, and all times shift by whole windows. Otherwise, correct the "
-            "results of that moment ('onceflow docs blue-green#windows-and-joins')."
-        )
     if ChangeKind.PARTITIONS_ADDED in kinds_found:
         yield (
             "Whether the rescale is possible, or needs --record-key. Run its command without "

@@ -10,6 +10,7 @@ something other than the new code may have caused it:
 - Several input topics may have been processed in another order.
 - A timer or an ``on_expire`` call is pending in only one version.
 - ``close()`` has left other sessions open in the two versions.
+- Another event time has left other windows open; see `retimed_windows`.
 
 While the active version runs, the standby lags behind. The comparison then covers only
 the rows that neither version is changing. If this partial comparison cannot rule out a
@@ -29,6 +30,8 @@ from heapq import nsmallest
 from itertools import chain
 from math import inf
 from typing import TYPE_CHECKING, Final, NamedTuple
+
+from msgspec.structs import replace
 
 from onceflow.decisions.commit.offset_metadata_codec import parse_marker
 from onceflow.decisions.harms import Harm, HarmName
@@ -62,6 +65,11 @@ from onceflow.operate.upgrade.legacy_state_edits import (
     find_downtimes,
 )
 from onceflow.operate.upgrade.missing_input_check import RebuildInputChecker, has_windows
+from onceflow.operate.upgrade.retimed_windows import (
+    describe_unmatched_windows,
+    emits_retimed_windows,
+    omit_event_time,
+)
 from onceflow.operate.upgrade.table_comparison import (
     RebuildComparisonResult,
     RebuiltTableComparator,
@@ -249,10 +257,26 @@ class RebuiltTableChecker:
         tables = (
             [*filter(self._must_equal_predecessor, self._comparable_tables)] if is_paused else []
         )
-        if tables or (is_paused and any(each.corrections for each in self._comparable_tables)):
+        is_needed = any(each.corrections or each.plan.retimed for each in self._comparable_tables)
+        if tables or (is_paused and is_needed):
             await asyncio.gather(*map(self._read_changelogs, self._readers))
             await self._compare_tables(tables, is_paused=True)
-        return [self._build_report(table, is_paused=is_paused) for table in self._tables]
+        reports = [self._build_report(table, is_paused=is_paused) for table in self._tables]
+        for table, report in zip(self._tables, reports, strict=True):
+            report.blockers.extend(await self._check_retimed_windows(table, is_paused=is_paused))
+        return reports
+
+    async def _check_retimed_windows(
+        self, table: _RebuiltTableCheckState, *, is_paused: bool
+    ) -> list[Harm]:
+        if not emits_retimed_windows(self._runtime, table.name, table.plan):
+            return []
+        keys: list[str] | None = None if table.comparison is None else []
+        if is_paused and table.comparison is not None:
+            watermarks = self._get_reported_watermarks(table)
+            closed_ms = partial(_compute_due_times_ms, table.plan, *watermarks, None)
+            keys = await asyncio.to_thread(table.comparison.list_keys_with_other_windows, closed_ms)
+        return [] if keys == [] else [describe_unmatched_windows(table.name, keys)]
 
     @property
     def _comparable_tables(self) -> list[_RebuiltTableCheckState]:
@@ -299,6 +323,8 @@ class RebuiltTableChecker:
         declared = [
             create_row_decoder(each) for each in sources if each.name in {name, table.source}
         ]
+        if table.retimed and source is not None:
+            table = omit_event_time(table, source)
         decoder = select_row_decoder(table, declared) if len(table_kinds) == 1 else None
         if decoder is None:
             return None
@@ -477,7 +503,12 @@ class RebuiltTableChecker:
             or self._has_on_expire(table)
         )
         is_always_compared = self._uses_close(table) or bool(table.carried_reads)
-        return (has_cause and not self._was_standby_active_before) or is_always_compared
+        return (has_cause and not self._has_shared_history(table)) or is_always_compared
+
+    def _has_shared_history(self, table: _RebuiltTableCheckState) -> bool:
+        """Return whether the standby goes on with its own state, by the active version's time."""
+        has_callbacks = is_user_timer_table(table.plan) or self._has_on_expire(table)
+        return self._was_standby_active_before and not (has_callbacks and table.plan.retimed)
 
     def _uses_close(self, table: _RebuiltTableCheckState) -> bool:
         """Return whether either version has ended a session of a table with ``close()``."""
@@ -605,7 +636,7 @@ class RebuiltTableChecker:
                 True,
             )
             return
-        if self._was_standby_active_before or not differences:
+        if self._has_shared_history(table) or not differences:
             return
         has_callbacks = is_user_timer_table(table.plan) or self._has_on_expire(table)
         if has_callbacks and (text := self._describe_unmatched_callbacks(table)):
@@ -733,6 +764,13 @@ def _compute_due_times_ms(
     derived from the watermark in the active version's report. That report may be out of date,
     so the caller can pass a minimum watermark as ``least_ms``.
     """
+    if table.retimed:  # Each version has its own time, so it is compared with itself.
+        same_time = replace(table, retimed=())
+        active_ms, standby_ms = (
+            _compute_due_times_ms(same_time, each, each, None, number)[0]
+            for each in (active, standby)
+        )
+        return active_ms, standby_ms
     active, standby = active or standby, standby or active
     if active is None or standby is None:
         return None, None

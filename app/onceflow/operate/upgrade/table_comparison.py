@@ -5,7 +5,7 @@ The contents of both tables are reconstructed from their changelogs.
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator
 from hashlib import blake2b
 from itertools import chain
@@ -357,6 +357,38 @@ class RebuiltTableComparator:
             return {key._replace(window=None): (key.window, at) for key, at in found.items()}, due
         return found, due
 
+    def list_keys_with_other_windows(
+        self, closed_ms: Callable[[int], tuple[int | None, int | None]]
+    ) -> list[str] | None:
+        """Return the keys whose open windows have other values, whatever their bounds are.
+
+        Return None if the rows cannot be decoded. This call blocks.
+        """
+        found: list[str] = []
+        try:
+            for number in sorted(self._active.keys() | self._standby.keys()):
+                copies = self._active[number], self._standby[number]
+                active, standby = map(self._number_open_windows, copies, closed_ms(number))
+                keys = sorted({each.key.inner for each in _diff_entries(active, standby)})
+                found += map(self._describe_key, keys)
+        except _DECODE_ERRORS:
+            self.is_readable = False
+        return found if self.is_readable else None
+
+    def _number_open_windows(
+        self, rows: dict[bytes, bytes], closed_ms: int | None
+    ) -> dict[EntryKey, Any]:
+        """Return the open entries, with their position among their key's instead of a window."""
+        entries, _ = self._get_open_entries(rows, rows.keys(), closed_ms)
+        counts, found = Counter[bytes](), dict[EntryKey, Any]()
+        for key in sorted(entries, key=lambda e: (e.window and e.window.start_ms, e[2:])):
+            counts[key.inner] += 1
+            found[key._replace(window=None, ordinal=counts[key.inner])] = entries[key]
+        return found
+
+    def _describe_key(self, inner: bytes) -> str:
+        return _truncate_for_display(encode_plain_json(self._decoder.format_key(inner)))
+
     def is_entry_different(self, store_key: bytes) -> bool:
         """Return whether a key's value differs between the active version and the standby.
 
@@ -397,10 +429,7 @@ class RebuiltTableComparator:
         since = f" in the window from {_format_window_start(key.window)}" if key.window else ""
         values = map(self._describe_value, difference[1:])
         both = ", ".join(f"{value} in {name}" for value, name in zip(values, versions, strict=True))
-        return (
-            f"{_truncate_for_display(encode_plain_json(self._decoder.format_key(key.inner)))}"
-            f"{since} ({both})"
-        )
+        return f"{self._describe_key(key.inner)}{since} ({both})"
 
     def _describe_value(self, value: Any) -> str:
         if value is None:
