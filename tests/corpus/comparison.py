@@ -130,11 +130,11 @@ def _split_notes(row):
 
 
 def stable_headers(headers):
-    """Leave out sort keys and a dead letter's stack trace, and keep only the class of its error."""
+    """Leave out sort keys, key origins and stack traces, and keep only the class of an error."""
     return tuple(
         (name, re.match(rb"(?:\w+\.)*(\w*)", value)[1] if name == "onceflow-error" else value)
         for name, value in headers
-        if name not in {"onceflow-stack", "onceflow-order"}
+        if name not in {"onceflow-stack", "onceflow-order", "onceflow-key-origin"}
     )
 
 

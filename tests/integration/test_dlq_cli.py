@@ -8,6 +8,7 @@ import signal
 import subprocess
 import sys
 from collections import Counter
+from unittest.mock import ANY
 
 import pytest
 
@@ -134,6 +135,7 @@ def test_dead_letters_are_listed_inspected_and_replayed_once(shop):
     readers = json.dumps([f"{shop.app_id}-in", {"app": shop.app_id}], separators=(",", ":"))
     headers = [
         ("trace", b"t2"),
+        ("onceflow-key-origin", ANY),
         ("onceflow-replay-of", tag),
         ("onceflow-readers", readers.encode()),
     ]

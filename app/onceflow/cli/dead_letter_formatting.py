@@ -16,6 +16,7 @@ from onceflow.cli.console_output import (
     format_utc_time,
     print_text,
 )
+from onceflow.engine.execution.key_origins import KEY_ORIGIN_HEADER
 from onceflow.operate.dlq.dead_letters import (
     DeadLetter,
     DeadLetterQueue,
@@ -64,6 +65,7 @@ def describe_dead_letter(
         "headers": [
             {"name": name, "value": encode_bytes_for_json(value)}
             for name, value in dead_letter.headers
+            if name != KEY_ORIGIN_HEADER
         ],
         "stack": dead_letter.stack,
     }

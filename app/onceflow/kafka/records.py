@@ -12,11 +12,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from hashlib import blake2b
 from itertools import groupby
 from operator import ge
 from types import MappingProxyType
 from typing import Final, NamedTuple, cast
 
+import msgspec
 from confluent_kafka import Message
 
 from onceflow.ids import Partition
@@ -195,3 +197,7 @@ def has_rewind(runs: Sequence[RecordRun], position: int) -> bool:
             return True
         position = offsets[-1] + 1
     return False
+
+
+def hash_content(key: bytes | None, value: bytes | None) -> str:
+    return blake2b(msgspec.msgpack.encode([key, value]), digest_size=8).hexdigest()

@@ -270,7 +270,7 @@ async def _copy_records(event: RecordEvent, stop: int, target: str) -> None:
             if selection is not None and selection.excludes(run, index):
                 continue
             each = RecordEvent(event.channel, event.batch, index, None)
-            headers = readdress_key_header(each, target) or None
+            headers = readdress_key_header(each, target, keeps_keys=True) or None
             await forward_unchanged(each, target, run.keys[index], number, headers)
         return
     while start < stop:

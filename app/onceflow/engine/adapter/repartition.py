@@ -35,6 +35,7 @@ from onceflow.engine.clients.topic_creation import (
     clear_declared_partition_counts,
     format_source_name,
 )
+from onceflow.engine.execution.key_origins import KEY_ORIGIN_HEADER
 from onceflow.engine.execution.original_topics import (
     TOPIC_HEADER,
     build_topic_header,
@@ -598,21 +599,25 @@ async def forward_unchanged(
         )
 
 
-def readdress_key_header(event: RecordEvent, target: str) -> list[Any]:
+def readdress_key_header(event: RecordEvent, target: str, *, keeps_keys: bool = False) -> list[Any]:
     """Return a record's headers, adjusted for forwarding the record to the topic ``target``.
 
     A repartitioned record may have a `KEY_HEADER`, from which its exact key is restored. The
     header's value starts with a topic name, and is valid only in that topic. If the header
     names the record's current topic, the name is replaced with ``target``. The record also keeps
     its original topic.
+
+    With ``keeps_keys``, a replayed dead letter keeps the idempotency keys of its original. That is
+    right only if no code of the application has run for it, which could have used those keys.
     """
     # The header that gives the key's type starts with the name of the topic in which it is valid.
     own, headers = f"{event.batch.run.topic} ".encode(), event.batch.run.headers
     found = [
         (name, f"{target} ".encode() + value.removeprefix(own))
-        if name == KEY_HEADER and value and value.startswith(own)
+        if name in (KEY_HEADER, KEY_ORIGIN_HEADER) and value and value.startswith(own)
         else (name, value)
         for name, value in (headers[event.index] if headers else None) or ()
+        if keeps_keys or name != KEY_ORIGIN_HEADER
     ]
     if needs_topic_header(event.app, target):
         original = find_original_topic(event.app, event.batch.run, event.index)

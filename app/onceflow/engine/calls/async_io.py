@@ -63,7 +63,6 @@ from onceflow.engine.failures.skip_without_abort import AgentRecordFailure
 from onceflow.environment import env
 from onceflow.errors import ConfigError, ProcessingError
 from onceflow.ids import MIN_OFFSET, AttemptId, Offset, Partition
-from onceflow.kafka.backlog import find_origin
 from onceflow.kafka.records import RecordRun
 from onceflow.limits import REFUSED_BACKOFF_S
 from onceflow.observe import metric_definitions
@@ -410,8 +409,8 @@ class AgentAsyncCallRunner:
         first = called[0]
         argument = [*values.values()] if self.ahead.batch else next(iter(values.values()))
         batch = InFlightBatch(first.run, AttemptId(0, 0), readers=0)
-        origins = [find_origin(each.run, each.index) for each in called]
-        event = call.event = AheadEvent(self._channel, batch, first.index, origins)
+        records = [(each.run, each.index) for each in called]
+        event = call.event = AheadEvent(self._channel, batch, first.index, records)
         event.value, event.agent = argument, self.name
         event.looked_up_tables = self.looked_up_tables
         if writes := self._find_writes(call):

@@ -433,14 +433,16 @@ class KeyOrderRunner:
             return verdict.after_s
         if verdict is not None:  # It is given up only if it has not failed on outdated entries.
             failures.policy.forget_exhausted_record(work.at.partition, Offset(record.offset))
-            give_up = partial(self._give_up, work, verdict.action, error)
+            give_up = partial(self._give_up, event, verdict.action, error)
             self.applier.add(record, BufferedEffects(event.effects.reads, sends=[give_up]))
         return None
 
-    def _give_up(self, work: RecordWork, action: OnRetriesExhausted, error: BaseException) -> None:
-        run, dead_letters = work.run, self.applier.failures.dead_letters
-        dead_letters.store_error(run.partition, run.offsets[work.index], self.name, error)
-        dead_letters.apply_failure_action(action, run, work.index, self.name)
+    def _give_up(
+        self, event: DetachedEvent, action: OnRetriesExhausted, error: BaseException
+    ) -> None:
+        run, dead_letters = event.batch.run, self.applier.failures.dead_letters
+        dead_letters.store_error(run.partition, event.offset, self.name, error)
+        dead_letters.apply_failure_action(action, run, event.index, self.name, event=event)
 
     # -- commits and rebalances --
 

@@ -10,14 +10,18 @@ from hashlib import sha256
 from urllib.parse import quote
 
 import orjson
+from msgspec.structs import replace
 
 from onceflow.engine.clients.record_id_prefixes import HASH_DIGITS
 from onceflow.engine.context.worker_context import WorkerContext
+from onceflow.engine.execution.key_origins import KeyOrigin, read_key_origin
 from onceflow.engine.metadata.key_ranges import find_key_ranges
 from onceflow.engine.metadata.store import NO_METADATA, MetadataRecords, MetadataStore
 from onceflow.engine.metadata.values import KeyRanges, KeyScope
 from onceflow.errors import ConfigError
 from onceflow.ids import Partition
+from onceflow.kafka.backlog import find_origin
+from onceflow.kafka.records import RecordRun
 from onceflow.output_name_suffix import remove_name_suffix
 
 
@@ -61,11 +65,24 @@ class IdempotencyKeyScopes:
             or KeyRanges(topic_id)
         )
 
-    def get_prefix(self, topic: str, origin: tuple[int, int], agent: str) -> str:
-        """Return what stands for the topic in an agent's key for the record at ``origin``."""
-        shared = self._context.record_id_prefixes.get(topic, topic)
-        if self._scopes is None or self._get_ranges(topic, origin[0]).is_shared(origin[1]):
-            self.has_issued_shared_key = True
+    def find_key_origin(
+        self, run: RecordRun, index: int, place: tuple[int, int] | None = None
+    ) -> KeyOrigin:
+        """Return the origin of a record's keys. ``place`` replaces its partition and offset."""
+        topic, prefixes = run.topic, self._context.record_id_prefixes
+        if run.headers is not None:
+            found = read_key_origin(run.headers[index], topic, run.keys[index], run.values[index])
+            if found and (not found.is_assumed or prefixes.get(found.topic) == found.prefix):
+                return replace(found, is_assumed=False)
+        number, offset = place or find_origin(run, index)
+        is_shared = self._scopes is None or self._get_ranges(topic, number).is_shared(offset)
+        return KeyOrigin(topic, prefixes.get(topic, topic), f"-{number}-{offset}", is_shared)
+
+    def get_prefix(self, origin: KeyOrigin, agent: str) -> str:
+        """Return what stands for the topic in an agent's key."""
+        topic, shared = origin.topic, origin.prefix
+        if origin.is_shared:
+            self.has_issued_shared_key |= origin.caller is None
             return shared
         if (prefix := self._prefixes.get((shared, agent))) is None:
             digest = sha256(orjson.dumps([shared, *self._get_scope(agent).names])).hexdigest()

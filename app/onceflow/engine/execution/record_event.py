@@ -23,6 +23,7 @@ from onceflow.engine.api_types import V_co
 from onceflow.engine.context.component_registry import get_component_registry
 from onceflow.engine.context.worker_context import WorkerContext
 from onceflow.engine.execution.idempotency_keys import IdempotencyKeyScopes
+from onceflow.engine.execution.key_origins import KEY_ORIGIN_HEADER, KeyOrigin
 from onceflow.engine.execution.missed_lookups import MissedLookup
 from onceflow.engine.execution.original_topics import TOPIC_HEADER
 from onceflow.engine.execution.output_timestamp_policy import EVENT_TIME, InheritedEventTime
@@ -43,6 +44,7 @@ from onceflow.engine.execution.undo_log import RecordUndoLog
 from onceflow.engine.serde.key_codecs import KEY_HEADER
 from onceflow.errors import ConfigError
 from onceflow.kafka.backlog import ORIGIN_HEADER, find_origin
+from onceflow.kafka.records import RecordRun
 
 current_event_ref: ContextVar[ref[Event] | None] = faust.streams._current_event  # pyright: ignore  # noqa: PGH003, SLF001
 """Faust's context variable with a weak reference to the event being processed.
@@ -64,6 +66,7 @@ _NOT_INHERITED = (
     "Faust-Ag-CorrelationId",
     DELIVERY_HEADER,
     KEY_HEADER,
+    KEY_ORIGIN_HEADER,
     ORIGIN_HEADER,
     RESTORE_HEADER,
     TOPIC_HEADER,
@@ -171,7 +174,9 @@ class RecordEvent(Event, Generic[V_co]):
         """Return the record's headers as a mapping."""
         headers = self.batch.run.headers
         found = dict(headers[self.index] or ()) if headers is not None else {}
-        found.pop(TOPIC_HEADER, None)
+        if found:
+            found.pop(TOPIC_HEADER, None)
+            found.pop(KEY_ORIGIN_HEADER, None)
         return found
 
     @property
@@ -276,14 +281,15 @@ class RecordEvent(Event, Generic[V_co]):
 
         Successive calls for a record return `<topic>.<hash>-<partition>-<offset>-<n>`, with `n`
         counting from 0. The hash differs between agents and between applications. The same keys
-        are returned again when the record is reprocessed. In `on_window_close` and `on_due`, the
-        key identifies the window or timer instead of a record.
+        are returned again when the record is reprocessed, or replayed from the dead-letter queue.
+        In `on_window_close` and `on_due`, the key identifies the window or timer instead of a
+        record.
 
         Args:
             per_agent: Appends the agent's name instead of the hash. Such keys do not differ
                 between applications.
         """
-        origin = self._find_origin()
+        origin = self.find_key_origin()
         call = str(self._take_sequence())
         return self._build_key(origin, call, self.channel.get_owner(), per_agent=per_agent)
 
@@ -309,19 +315,22 @@ class RecordEvent(Event, Generic[V_co]):
         agent = keys.get_first_name(self.channel.get_owner())
         return f" {agent} {record_id} {self.closed_count}".encode()
 
-    def _build_key(self, origin: tuple[int, int], call: str, agent: str, *, per_agent: bool) -> str:
+    def find_key_origin(self) -> KeyOrigin:
+        """Return what the record's idempotency keys derive from."""
         keys = get_component_registry(self.app)[IdempotencyKeyScopes]
-        if (entry := self.batch.get_callback_entry()) is not None:
-            changelog = str(entry[0].changelog_topic_name)
-            rest = self._format_record_id(origin).removeprefix(changelog)
-            record_id = keys.callback_names.get(changelog, changelog) + rest
-        elif per_agent:
-            record_id = self._format_record_id(origin)
-        else:
-            topic = self.batch.partition.topic
-            prefixes = {topic: keys.get_prefix(topic, origin, agent)}
-            record_id = self.batch.format_record_id(origin, prefixes)
-        return f"{record_id}-{call}{keys.get_suffix(agent) if per_agent else ''}"
+        if (entry := self.batch.get_callback_entry()) is None:
+            return keys.find_key_origin(self.batch.run, self.index, self._find_origin())
+        changelog = str(entry[0].changelog_topic_name)
+        rest = self._format_record_id(self._find_origin()).removeprefix(changelog)
+        prefix = keys.callback_names.get(changelog, changelog)
+        return KeyOrigin(changelog, prefix, rest, is_shared=True, caller=self.channel.get_owner())
+
+    def _build_key(self, origin: KeyOrigin, call: str, agent: str, *, per_agent: bool) -> str:
+        keys = get_component_registry(self.app)[IdempotencyKeyScopes]
+        if per_agent:
+            suffix = keys.get_suffix(agent if origin.caller is None else origin.caller)
+            return f"{origin.prefix}{origin.position}-{call}{suffix}"
+        return f"{keys.get_prefix(origin, agent)}{origin.position}-{call}"
 
     def _format_record_id(self, origin: tuple[int, int]) -> str:
         context = get_component_registry(self.app)[WorkerContext]
@@ -351,13 +360,13 @@ class AheadEvent(RecordEvent):
         offsets: The offsets of all records of the call.
 
     Internal:
-        origins: The partition number and offset at which each of those records was produced.
+        records: The run and the index of each of those records.
         has_read_table: Whether the function has read this worker's copy of a table.
         looked_up_tables: Where `lookup` notes its table, with the topics whose records write it.
         speculation: Where `lookup` finds the uncommitted writes of the key's earlier records.
     """
 
-    __slots__ = ("agent", "has_read_table", "looked_up_tables", "offsets", "origins", "speculation")
+    __slots__ = ("agent", "has_read_table", "looked_up_tables", "offsets", "records", "speculation")
 
     given_as = "ahead="
     """How error messages refer to the user's function that receives this event.
@@ -370,11 +379,12 @@ class AheadEvent(RecordEvent):
         channel: SubscribedTopic,
         batch: InFlightBatch,
         index: int,
-        origins: list[tuple[int, int]],
+        records: list[tuple[RecordRun, int]],
     ) -> None:
         super().__init__(channel, batch, index, None)
         self.live = False
-        self.origins, self.offsets = origins, [offset for _, offset in origins]
+        self.records = records
+        self.offsets = [find_origin(run, at)[1] for run, at in records]
         self.agent = ""
         self.has_read_table = False
         self.looked_up_tables: dict[str, AbstractSet[str]] = {}
@@ -389,7 +399,7 @@ class AheadEvent(RecordEvent):
             per_agent: Appends the agent's name instead of the hash.
         """
         call = f"{self._take_sequence()}-ahead"
-        return self._build_key(self._find_origin(), call, self.agent, per_agent=per_agent)
+        return self._build_key(self.find_key_origin(), call, self.agent, per_agent=per_agent)
 
     def idempotency_keys(self, *, per_agent: bool = False) -> list[str]:
         """Return an idempotency key for each record that the `ahead=` function has received.
@@ -400,9 +410,10 @@ class AheadEvent(RecordEvent):
         Args:
             per_agent: Appends the agent's name instead of the hash.
         """
+        keys = get_component_registry(self.app)[IdempotencyKeyScopes]
         return [
-            self._build_key(each, "0-ahead", self.agent, per_agent=per_agent)
-            for each in self.origins
+            self._build_key(keys.find_key_origin(*each), "0-ahead", self.agent, per_agent=per_agent)
+            for each in self.records
         ]
 
 

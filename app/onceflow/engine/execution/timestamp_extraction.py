@@ -46,7 +46,6 @@ from onceflow.engine.execution.stream_reader import InFlightBatch
 from onceflow.engine.execution.topic_subscription import SubscribedTopic, explain_decode_error
 from onceflow.errors import ConfigError, DeserializationError
 from onceflow.ids import AttemptId
-from onceflow.kafka.backlog import find_origin
 from onceflow.observe.logs import EventLogger
 from onceflow.public_names import repr_error
 from onceflow.serialization.topics.json_codec import is_direct_json_field, is_json_serializer
@@ -293,9 +292,7 @@ class TimestampExtractor:
         try:
             for index, value in enumerate(values):
                 # The function may want the key or the headers.
-                event = TimestampExtractorEvent(
-                    self._topic, batch, index, [find_origin(run, index)]
-                )
+                event = TimestampExtractorEvent(self._topic, batch, index, [(run, index)])
                 event.value = value
                 current_event_ref.set(CurrentRecordWeakRef(event))
                 found.append(locator(value))

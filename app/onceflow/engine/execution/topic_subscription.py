@@ -22,6 +22,7 @@ from faust.types.tuples import ConsumerMessage
 from onceflow.engine.api_types import K, V
 from onceflow.engine.execution.cursor import SubscriptionCursor
 from onceflow.engine.execution.gate import get_delivery_gate
+from onceflow.engine.execution.key_origins import KEY_ORIGIN_HEADER
 from onceflow.engine.execution.original_topics import TOPIC_HEADER, find_original_topic
 from onceflow.engine.execution.record_selection import (
     RecordSelection,
@@ -62,7 +63,7 @@ def is_default_faust_schema(schema: Any) -> bool:
 RESTORE_HEADER = "onceflow-restored-from"
 """Marks a record that a restore has appended to its topic again. It has the original's position."""
 
-_NOT_FORWARDED = KEY_HEADER, ORIGIN_HEADER, RESTORE_HEADER, TOPIC_HEADER
+_NOT_FORWARDED = KEY_HEADER, KEY_ORIGIN_HEADER, ORIGIN_HEADER, RESTORE_HEADER, TOPIC_HEADER
 
 
 def build_message(app: AppT, run: RecordRun, index: int) -> Message:

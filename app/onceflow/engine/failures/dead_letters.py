@@ -25,22 +25,23 @@ import orjson
 
 from onceflow.decisions.commit import state_machine_events as ev
 from onceflow.decisions.error_policy import STOP_ADVICE
+from onceflow.engine.context.component_registry import get_component_registry
 from onceflow.engine.context.worker_context import WorkerContext, wall_ms
 from onceflow.engine.execution.commit_event_queue import CommitEventInbox, EpochEnded, EpochListener
+from onceflow.engine.execution.idempotency_keys import IdempotencyKeyScopes
 from onceflow.engine.execution.stream_reader import (
     FailureOffsetRange,
     InFlightBatch,
     SuspectedFailureRecords,
 )
 from onceflow.engine.failures.error_origin import ATTEMPT_ERRORS, find_closed_read
-from onceflow.engine.failures.fingerprints import hash_content
 from onceflow.engine.failures.queue_room import REJECTIONS_MAX, QueueRoom
 from onceflow.engine.metadata.cross_version_dead_letters import VersionLineage
 from onceflow.engine.metadata.values import DeadLetterLocation, Fingerprint
 from onceflow.errors import SerializationError
 from onceflow.ids import PENDING_AGENT_SUFFIX, OnRetriesExhausted, Partition
 from onceflow.kafka.backlog import find_origin, get_original_headers
-from onceflow.kafka.records import Headers, RecordRun
+from onceflow.kafka.records import Headers, RecordRun, hash_content
 from onceflow.limits import DEAD_LETTER_HEADER_BYTES_MAX
 from onceflow.observe import metric_definitions
 from onceflow.observe.log_events import LogEvent
@@ -50,6 +51,8 @@ from onceflow.text_sanitizing import REASON_BYTES_MAX, ErrorText, encode_utf8, f
 
 if TYPE_CHECKING:
     from onceflow.engine.clients.kafka_clients import KafkaClients
+    from onceflow.engine.execution.key_origins import KeyOrigin
+    from onceflow.engine.execution.record_event import RecordEvent
     from onceflow.engine.execution.tracing import RecordTracerHolder
     from onceflow.engine.failures.rejected_sends import RejectedSendTracker
     from onceflow.engine.output.sender import OutputRecordSender
@@ -475,17 +478,26 @@ class DeadLetterWriter(EpochListener):
         return text
 
     def apply_failure_action(
-        self, action: OnRetriesExhausted, run: RecordRun, index: int, agent: str, *others: str
+        self,
+        action: OnRetriesExhausted,
+        run: RecordRun,
+        index: int,
+        agent: str,
+        *others: str,
+        event: RecordEvent | None = None,
     ) -> None:
         """Dead-letter or skip the failed record at ``index``, or stop the worker.
 
         ``agent`` and ``others`` are the agents that failed on the record. They share one dead
         letter, which is sent in the current transaction. For an agent that has only read a closed
-        window, the record goes to the late topic instead.
+        window, the record goes to the late topic instead. Pass the record's ``event`` if its
+        idempotency keys may not derive from ``run``, as for the row of a callback.
         """
         failed = [e for e in (agent, *others) if not self._try_set_aside(run, index, e)]
         if failed:
-            self._end_failed_record(action, run, index, *failed)
+            keys = get_component_registry(self.context.app)[IdempotencyKeyScopes]
+            origin = keys.find_key_origin(run, index) if event is None else event.find_key_origin()
+            self._end_failed_record(action, run, index, origin, *failed)
 
     def _try_set_aside(self, run: RecordRun, index: int, agent: str) -> bool:
         set_aside = self.errors.get((run.partition, run.offsets[index], agent), _KILLED).set_aside
@@ -500,7 +512,13 @@ class DeadLetterWriter(EpochListener):
         return True
 
     def _end_failed_record(
-        self, action: OnRetriesExhausted, run: RecordRun, index: int, agent: str, *others: str
+        self,
+        action: OnRetriesExhausted,
+        run: RecordRun,
+        index: int,
+        origin: KeyOrigin,
+        agent: str,
+        *others: str,
     ) -> None:
         partition, offset = run.partition, run.offsets[index]
         errors = {
@@ -526,7 +544,7 @@ class DeadLetterWriter(EpochListener):
         culprit = SuspectedFailureRecords(
             agent, self.sender.gate.attempt_id, FailureOffsetRange.from_offset(partition, offset)
         )
-        if not self._send_dead_letter(run, index, culprit, (agent, *others), error):
+        if not self._send_dead_letter(run, index, culprit, (agent, *others), error, origin):
             return  # The attempt is aborted, and the next one dead-letters the record.
         size_bytes = len(run.keys[index] or b"") + len(run.values[index] or b"")
         self.sender.count_engine_send(self.context.dead_letter_topic, size_bytes)
@@ -575,6 +593,7 @@ class DeadLetterWriter(EpochListener):
         culprit: SuspectedFailureRecords,
         agents: tuple[str, ...],
         error: ErrorText,
+        origin: KeyOrigin,
     ) -> bool:
         """Send a record's original bytes to the DLQ. Return False if the send is rejected."""
         mode = [{"shadow": True}] if self.context.upgrade_policy.is_shadow else []
@@ -592,7 +611,10 @@ class DeadLetterWriter(EpochListener):
         topic = self.context.dead_letter_topic
         transaction = self.clients.transaction
         key, value = run.keys[index], run.values[index]
-        headers = [*get_original_headers(run, index), *headers]
+        headers = [
+            *origin.add_to(get_original_headers(run, index), run.topic, key, value),
+            *headers,
+        ]
         rejections = self.rejected_sends.dead_letter_rejections[culprit.culprits]
         if rejections or self.sender.size_limits[topic].describe_excess(
             key, value, [*headers, stack]

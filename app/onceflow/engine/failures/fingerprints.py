@@ -2,20 +2,14 @@
 
 from __future__ import annotations
 
-from hashlib import blake2b
 from typing import TYPE_CHECKING
 
-import msgspec
-
 from onceflow.engine.metadata.values import Fingerprint
+from onceflow.kafka.records import hash_content
 
 if TYPE_CHECKING:
     from onceflow.engine.context.worker_context import WorkerContext
     from onceflow.kafka.records import RecordRun
-
-
-def hash_content(key: bytes | None, value: bytes | None) -> str:
-    return blake2b(msgspec.msgpack.encode([key, value]), digest_size=8).hexdigest()
 
 
 def find_skipping_agents(context: WorkerContext, run: RecordRun, index: int) -> set[str]:

@@ -139,7 +139,11 @@ class FailedRecordSkipper:
         """
         self.gate.excluded_records.add(record)
         self.dead_letters.apply_failure_action(
-            self.policy.get_options(agent).action, record.batch.run, record.index, agent
+            self.policy.get_options(agent).action,
+            record.batch.run,
+            record.index,
+            agent,
+            event=record,
         )
         record.live = None if record.live else record.live
 

@@ -8,9 +8,8 @@ from collections.abc import Callable, Collection
 from functools import cached_property
 from typing import NamedTuple
 
-from onceflow.engine.failures.fingerprints import hash_content
 from onceflow.ids import Partition
-from onceflow.kafka.records import Headers
+from onceflow.kafka.records import Headers, hash_content
 from onceflow.operate.dlq.dead_letters import DeadLetter, DeadLetterId, DeadLetterQueue
 from onceflow.operate.dlq.redrive import REPLAY_HEADER, build_replay_tag
 

@@ -23,7 +23,6 @@ from msgspec import structs
 
 from onceflow.engine.context.worker_context import dead_letter_topic_name
 from onceflow.engine.failures.dead_letters import NO_OFFSET
-from onceflow.engine.failures.fingerprints import hash_content
 from onceflow.engine.metadata import kinds
 from onceflow.engine.metadata.first_topic_ids import OTHER_TOPICS, find_first_topic_ids
 from onceflow.engine.metadata.store import NO_METADATA, MetadataRecords
@@ -33,7 +32,7 @@ from onceflow.errors import OnceflowError
 from onceflow.ids import Partition, is_same_topic
 from onceflow.kafka.changelog_reader import LOG_START, read_to_end
 from onceflow.kafka.configuration import ClientConfig
-from onceflow.kafka.records import RecordRun
+from onceflow.kafka.records import RecordRun, hash_content
 from onceflow.operate.dlq.dead_letters import (
     DeadLetter,
     DeadLetterId,

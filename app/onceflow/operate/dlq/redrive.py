@@ -12,6 +12,7 @@ and headers. It also keeps its timestamp, unless that is overridden. The replay 
 - The application and the agents that failed, so that other readers of the topic do not process the
   record again.
 - The event time, if it was overridden or is so old that retention would delete the record unread.
+- The origin of its idempotency keys, if the dead letter lacks it; see `key_origins`.
 """
 
 from __future__ import annotations
@@ -36,12 +37,13 @@ from onceflow.engine.clients.topic_creation import (
     format_alter_command,
     max_safe_record_age_ms,
 )
+from onceflow.engine.execution.key_origins import KeyOrigin, read_key_origin
 from onceflow.engine.execution.output_timestamp_policy import (
     EventTimeHeader,
     prepare_resend_time,
     strip_time_header,
 )
-from onceflow.engine.failures.dead_letters import READERS, add_readers_header
+from onceflow.engine.failures.dead_letters import NO_OFFSET, READERS, add_readers_header
 from onceflow.engine.metadata.upgrade_records import find_role
 from onceflow.errors import ConfigError, DataAtRisk, TopologyError
 from onceflow.ids import Partition
@@ -50,6 +52,7 @@ from onceflow.kafka.changelog_reader import read_to_end
 from onceflow.kafka.cli_transaction_writer import CliTransactionWriter, OutgoingRecord
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.kafka.record_size import RecordSizeLimit, measure_record_room_bytes
+from onceflow.kafka.records import Headers
 from onceflow.kafka.replication import build_in_sync_config
 from onceflow.limits import REPLAY_BYTES_MAX, REPLAY_DEAD_LETTERS_MAX
 from onceflow.operate.dlq.dead_letters import (
@@ -435,6 +438,22 @@ def _estimate_record_bytes(dead_letter: DeadLetter) -> int:
     return dead_letter.size_bytes if dead_letter.is_whole else REPLAY_BYTES_MAX
 
 
+def _ensure_key_origin(dlq: DeadLetterQueue, letter: DeadLetter, record: OutgoingRecord) -> Headers:
+    """Return the record's headers. A dead letter without a key origin had a shared key."""
+    headers, topic, failed = record.headers or [], record.topic, letter.origin
+    if failed is None or not letter.agent or failed.offset >= NO_OFFSET:
+        return headers
+    # The position of a redirected record is that of another record in its new topic.
+    routing = dlq.shared_routing
+    is_redirected = routing is not None and topic in routing.repartition_topic_map.values()
+    if is_redirected or read_key_origin(headers, topic, record.key, record.value):
+        return headers
+    offset = failed.offset if letter.log_offset is None else letter.log_offset
+    position = f"-{failed.partition}-{offset}"
+    origin = KeyOrigin(topic, topic, position, is_shared=True, is_assumed=True)
+    return origin.add_to(headers, topic, record.key, record.value)
+
+
 def _build_replayed_records(
     dlq: DeadLetterQueue,
     batch: Iterable[DeadLetter],
@@ -448,7 +467,8 @@ def _build_replayed_records(
         if original is None or source is None:
             # The record was deleted since the plan was made. The next run reports that.
             continue
-        headers = [h for h in original.headers or [] if h[0] not in {REPLAY_HEADER, READERS}]
+        headers = _ensure_key_origin(dlq, dead_letter, original)
+        headers = [h for h in headers if h[0] not in {REPLAY_HEADER, READERS}]
         topic, at_ms = original.topic, original.timestamp_ms
         if time_ms is not None:
             override = EventTimeHeader(time_ms, is_override=True).to_header(topic)

@@ -16,13 +16,12 @@ from typing import TYPE_CHECKING, Final
 from onceflow.decisions.replay_checkpoints import ReplayStartPosition
 from onceflow.engine.execution.batch_slicing import slice_record_run
 from onceflow.engine.failures.dead_letters import iter_agent_dead_letters
-from onceflow.engine.failures.fingerprints import hash_content
 from onceflow.engine.metadata.values import Fingerprint
 from onceflow.engine.stores.oversized_results import PART_HEADER, TABLE_HEADER
 from onceflow.ids import Partition
 from onceflow.kafka.admin import KafkaAdmin
 from onceflow.kafka.changelog_reader import read_to_end
-from onceflow.kafka.records import RecordRun
+from onceflow.kafka.records import RecordRun, hash_content
 from onceflow.operate.dlq.redrive import REPLAY_HEADER, build_replay_tag
 
 if TYPE_CHECKING:
