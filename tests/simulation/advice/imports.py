@@ -17,6 +17,7 @@ from onceflow.environment import env
 from onceflow.operate.state.changelog_writer import ChangelogRowWriter
 from onceflow.operate.state_import import table_import
 from onceflow.operate.stopped_app import lockout
+from simulation.advice.refusals import CORRECT, RESET
 from simulation.advice.shop import CARDS, CHANGELOG, balances, follows, interrupt, topic
 
 OPENING = {card: 1 + n for n, card in enumerate(CARDS)}
@@ -83,7 +84,7 @@ def import_into_existing_state(shop):
     shop.run(f"{export(shop, {'card0': 7})} --existing replace --to kept")
     shop.work()
     command = f"{export(shop, old)} --existing replace --to {exported_ms}"
-    shop.follow(shop.run(command, 4), "reset", "--accept lost_input", TIME=exported_ms)
+    shop.follow(shop.run(command, 4), "reset", TIME=exported_ms)
     shop.run(command)
     shop.expected.clear()
     for card, cents in shop.read("payments"):
@@ -285,3 +286,25 @@ def second_import_keeps_the_offsets_of_the_first(shop):
     shop.run(f"{export(shop, OPENING, 'counts')} --to {exported_ms}")
     shop.work()
     assert "sent again to totals" in shop.run("reset MODULE:APP --to earliest --accept lost_input")
+
+
+def _expect_reset_to_be_refused(shop):
+    assert "imported or edited" in shop.run(RESET, 4)
+    shop.work()
+    shop.run(f"{RESET} --accept lost_input")
+    shop.run(RESET)
+
+
+@follows()
+def reset_would_erase_imported_entries(shop):
+    shop.run(f"{export(shop, OPENING)} {JAVA} --to earliest")
+    shop.expected.update(OPENING)
+    _expect_reset_to_be_refused(shop)
+
+
+@follows()
+def reset_would_erase_an_edit(shop):
+    shop.work()
+    shop.run(CORRECT)
+    shop.expected["card0"] = 7
+    _expect_reset_to_be_refused(shop)

@@ -223,7 +223,8 @@ class StartPlanner:
             yield (
                 f"the application's state is not at the position where the file ends in "
                 f"{_format(moved)}: start over from there with 'onceflow reset MODULE:APP --to "
-                "TIME --execute', which empties all tables, and then import each table"
+                "TIME --accept lost_input --execute', which empties all tables, and then import "
+                "each table"
             )
 
 
