@@ -18,7 +18,9 @@ app = typer.Typer()
 @app.command()
 def handback(
     app_path: AppPath,
-    accepted: Annotated[list[str] | None, accept_option(HarmName.UNDELIVERED_ROWS)] = None,
+    accepted: Annotated[
+        list[str] | None, accept_option(HarmName.UNDELIVERED_ROWS, HarmName.SKIPPED_INPUT)
+    ] = None,
 ) -> None:
     """Prepare the changelogs of a stopped application for a rollback to Faust.
 

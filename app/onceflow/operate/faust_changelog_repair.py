@@ -22,9 +22,11 @@ from dataclasses import replace
 from typing import Any, NamedTuple
 
 from onceflow.decisions.harms import Harm, HarmName, list_accepted_harms, list_refusals
+from onceflow.decisions.upgrade.table_manifest import Manifest
 from onceflow.engine.clients.kafka_clients import KafkaClients
+from onceflow.engine.metadata.store import NO_METADATA
 from onceflow.engine.metadata.upgrade_records import find_manifest
-from onceflow.engine.runtime.runtime import get_runtime
+from onceflow.engine.runtime.runtime import EngineRuntime, get_runtime
 from onceflow.engine.runtime.unread_records import count_unread_records
 from onceflow.engine.tables.row_decoders import SET_LAYOUTS
 from onceflow.errors import ConfigError
@@ -76,7 +78,6 @@ async def prepare_changelogs_for_faust(
             "was changed. See 'onceflow docs blue-green'."
         )
     await _require_stopped_and_delivered(app, report, accepted)
-    await _require_nothing_held(runtime.clients, app.conf.id)
     (await survey_changelogs(app)).require_complete(app.conf.id)
     results: list[ChangelogRepairResult] = []
     sources = {
@@ -107,17 +108,9 @@ async def _require_stopped_and_delivered(
     cells = {**requirements.cells, Condition.SINK_IN_DOUBT: Ignore("It can be accepted.")}
     stopped.require(replace(requirements, cells=cells), report)
     reasons = stopped.find_refusals(requirements, [Condition.SINK_IN_DOUBT])
-    backup = runtime.offset_backup
-    if await runtime.clients.admin.describe_topics([backup.topic]):
-        manifest = find_manifest(metadata := await backup.read_stable_metadata())
-        outboxes = manifest.outbox_topics if manifest else ()
-        unread = await count_unread_records(runtime.clients, metadata, outboxes)
-        reasons += [
-            f"rows may wait in {name}: run the workers until 'onceflow outbox status MODULE:APP' "
-            "shows none pending, and stop them gracefully"
-            for name in sorted(unread)
-        ]
+    await _require_nothing_held(runtime.clients, app.conf.id)
     harms = [Harm(HarmName.UNDELIVERED_ROWS, f"Faust delivers no rows, but {e}.") for e in reasons]
+    harms += await _find_stranded_records(runtime)
     if refusals := list_refusals(harms, accepted):
         raise ConfigError(
             f"{app.conf.id} cannot be handed back to Faust yet. Nothing was changed. "
@@ -125,6 +118,33 @@ async def _require_stopped_and_delivered(
         )
     for line in list_accepted_harms(harms, accepted):
         report(line)
+
+
+async def _find_stranded_records(runtime: EngineRuntime) -> list[Harm]:
+    """Return a harm for each outbox or internal topic with records that Faust would not read."""
+    backup, metadata = runtime.offset_backup, NO_METADATA
+    if await runtime.clients.admin.describe_topics([backup.topic]):
+        metadata = await backup.read_stable_metadata()
+    manifest = find_manifest(metadata) or Manifest()
+    internal = {*manifest.repartition_topics, *runtime.context.topology.repartition_topics}
+    # Only an application that Faust has started has topics with Faust's names, which lack the id.
+    own = {each for each in internal if each.startswith(f"{runtime.app.conf.id}-")}
+    topics = own.union(manifest.outbox_topics)
+    unread = await count_unread_records(runtime.clients, metadata, topics, is_cautious=True)
+    return [
+        Harm(
+            HarmName.SKIPPED_INPUT,
+            f"Records wait in {name}, which Faust does not read. Stop the producers, run the "
+            "workers until 'onceflow lag MODULE:APP' shows no lag, and stop them gracefully.",
+        )
+        if name in own
+        else Harm(
+            HarmName.UNDELIVERED_ROWS,
+            f"Faust delivers no rows, but rows may wait in {name}: run the workers until "
+            "'onceflow outbox status MODULE:APP' shows none pending, and stop them gracefully.",
+        )
+        for name in sorted(unread)
+    ]
 
 
 async def _require_nothing_held(clients: KafkaClients, app_id: str) -> None:

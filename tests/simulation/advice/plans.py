@@ -12,6 +12,7 @@ from onceflow.simulation.sinks import SimulatedDatabase
 from onceflow.sinks import SQLite
 from simulation.advice.keys import CHECK, expect_counts, order, prepare, read_refusal
 from simulation.advice.shop import CARDS, balances, fail, follows, get_record_key, topic
+from simulation.harmful_replays import grouped_in_agent
 
 
 def read_plan(shop, *options):
@@ -200,3 +201,41 @@ def sink_table_is_altered_by_the_plan(shop):
     shop.pay()
     shop.sleep(5)
     assert sorted(query("SELECT card, cents FROM cards")) == [(e, 100) for e in sorted(CARDS)]
+
+
+def _hand_back_with_unread_records(shop, declare, name):
+    shop.deploy(declare)
+    shop.start()
+    shop.pay()
+    shop.stop()
+    shop.run("handback MODULE:APP")
+    shop.kafka.append(name, b"card0", b"0")
+    assert f"wait in {name}" in shop.run("handback MODULE:APP --accept undelivered_rows", 2)
+    shop.run("handback MODULE:APP --accept skipped_input")
+    shop.start()
+    shop.stop()
+    shop.run("handback MODULE:APP")
+
+
+@follows()
+def handback_waits_for_a_repartition_topic(shop):
+    _hand_back_with_unread_records(shop, grouped_in_agent, "shop-store-payments-key-repartition")
+
+
+@follows()
+def handback_waits_for_pending_records(shop):
+    declare = partial(balances, concurrency=4, in_order="key")
+    _hand_back_with_unread_records(shop, declare, "shop-payments-pending-repartition")
+
+
+@follows()
+def handback_leaves_records_that_faust_reads(shop):
+    name = "store-payments-key-repartition"
+    shop.kafka.create_topic(name, 2)
+    shop.deploy(grouped_in_agent)
+    shop.start()
+    shop.pay()
+    shop.stop()
+    assert shop.kafka.records(name)
+    shop.kafka.append(name, b"card0", b"0")
+    shop.run("handback MODULE:APP")
