@@ -66,7 +66,7 @@ def _follow_alerts(shop):
 
 def _fail_on_record(shop, patch, size, queue, on_error="dead_letter"):
     value = Random(0).randbytes(int(size))
-    shop.kafka.create_topic("scans", 2, {LIMIT: str(max(len(value) + 288, 1_048_588))})
+    shop.kafka.create_topic("scans", 2, {LIMIT: str(max(len(value) + 388, 1_048_588))})
     if queue != "new":
         _create_queue(shop, is_alterable=queue == "alterable")
     if queue == "hidden":

@@ -47,7 +47,7 @@ def test_a_large_record_is_committed_only_with_its_whole_dead_letter():
     expected = {
         "record 999000 fixed": "kept",
         "record 999900 fixed": "kept",
-        "record 1048300 new": "kept",
+        "record 1048200 new": "kept",
         "record 3000000 new": "kept",
         "record 3000000 alterable": "kept",
         "record 3000000 fixed": "waited",
