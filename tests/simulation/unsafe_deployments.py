@@ -123,6 +123,61 @@ def an_old_worker_restarts_in_a_rollout_but_a_rollback_is_refused(shop):
     assert found == [["state_abandoned:count"]] * 2, found
 
 
+def a_removed_table_does_not_resume_with_stale_entries(shop):
+    dropped = ["state_abandoned:count"]
+    shop.deploy(with_count)
+    shop.work()
+    shop.deploy(balances, ignore_diagnostics=dropped)
+    shop.work()
+    shop.deploy(with_count)
+    [entry] = be_refused(shop)
+    shop.deploy(with_count, ignore_diagnostics=[entry])
+    shop.work()
+    shop.deploy(with_count)
+    assert plan(shop)["changes"] == []
+    shop.deploy(balances, ignore_diagnostics=dropped)
+    shop.work()
+    shop.deploy(with_count, ignore_diagnostics=[entry])
+    found = plan(shop, code=1)
+    assert list_kinds(found) == ["table_redeclared"]
+    [arguments] = filter(None, [each["app_arguments"] for each in found["steps"]])
+    shop.deploy(balances)
+    shop.start()
+    shop.deploy(with_count, **arguments)
+    shop.start(shop.add_machine(2))
+    shop.run("upgrade cutover MODULE:APP --execute --wait 30")
+    assert [count for _, count in dict(shop.read("shop-v2-count-changelog")).items()] == [4] * 12
+
+
+def the_claim_of_an_old_worker_hides_no_table(shop):
+    old = shop.start()
+    shop.deploy(with_count)
+    new = shop.start(shop.add_machine())
+    shop.expect_exact()
+    shop.stop(new)
+    shop.sleep(40)
+    shop.expect_exact()
+    shop.deploy(balances)
+    assert be_refused(shop, new) == ["state_abandoned:count"]
+    shop.deploy(with_count)
+    assert shop.start(shop.add_machine()).process is not None
+    assert old.process is not None
+
+
+def an_old_worker_restarts_while_a_table_is_removed(shop):
+    shop.deploy(with_count)
+    old, new = shop.start(), shop.start(shop.add_machine())
+    shop.expect_exact()
+    shop.stop(new)
+    shop.deploy(balances, ignore_diagnostics=["state_abandoned:count"])
+    shop.start(new)
+    shop.stop(old)
+    shop.deploy(with_count)
+    assert shop.start(old).process is not None
+    shop.stop(new)
+    assert be_refused(shop, new)
+
+
 def one_of_two_outbox_sinks_has_rows(shop):
     def declare(app, names):
         sinks = [SimulatedOutboxSink(databases[each], each) for each in names]
@@ -281,6 +336,9 @@ SCENARIOS = {
         an_entry_accepts_no_later_change,
         an_added_input_is_refused_only_beside_old_workers,
         an_old_worker_restarts_in_a_rollout_but_a_rollback_is_refused,
+        a_removed_table_does_not_resume_with_stale_entries,
+        the_claim_of_an_old_worker_hides_no_table,
+        an_old_worker_restarts_while_a_table_is_removed,
         one_of_two_outbox_sinks_has_rows,
         a_reset_that_keeps_tables_hides_no_change,
         a_restore_with_the_new_code_hides_no_change,

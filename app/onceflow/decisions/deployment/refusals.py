@@ -8,16 +8,17 @@ from typing import Final
 from onceflow.decisions.deployment.plan import get_method
 from onceflow.decisions.deployment.rules import Change, ChangeKind, Method
 
-_UNDONE_ADDITIONS: Final = frozenset(
+_UNDONE_CHANGES: Final = frozenset(
     {
         ChangeKind.TABLE_REMOVED,
+        ChangeKind.TABLE_REDECLARED,
         ChangeKind.OUTBOX_SINK_REMOVED,
         ChangeKind.TWO_PHASE_SINK_REMOVED,
         ChangeKind.RECORDS_LEFT_BEHIND,
         ChangeKind.RECORDS_ABANDONED,
     }
 )
-"""What old code seems to do during a rolling restart that adds a table or a sink."""
+"""What old code seems to do during a rolling restart that adds a sink, or adds or drops a table."""
 
 
 def list_harmful_changes(
@@ -33,7 +34,7 @@ def list_harmful_changes(
             then removes nothing: the running workers keep what they have added.
     """
     if is_restart and has_peers:
-        changes = [each for each in changes if each.kind not in _UNDONE_ADDITIONS]
+        changes = [each for each in changes if each.kind not in _UNDONE_CHANGES]
     return [each for each in changes if _is_harmful(each, ignored, has_peers=has_peers)]
 
 

@@ -66,6 +66,7 @@ class ChangeKind(StrEnum):
     PARTITIONS_ADDED = auto()
 
     TABLE_RENAMED = auto()
+    TABLE_REDECLARED = auto()
     DEFINITION_CHANGED = auto()
     PARTITIONING_CHANGED = auto()
     PARTITION_COUNT_CHANGED = auto()
@@ -145,8 +146,7 @@ RULES: Final[Mapping[ChangeKind, Rule]] = {
     ChangeKind.TABLE_REMOVED: Rule(
         Method.ROLLING_RESTART,
         "Remove a table, an aggregate, timers or a join",
-        "Its state is abandoned: open windows are not emitted, and pending timers never fire. "
-        "After a rollback, it lacks the updates from the time in between.",
+        "Its state is abandoned: open windows are not emitted, and pending timers never fire.",
         _ABANDONED,
     ),
     ChangeKind.RETENTION_CHANGED: Rule(
@@ -267,6 +267,13 @@ RULES: Final[Mapping[ChangeKind, Rule]] = {
         "Rename a table, an aggregate, timers or a join",
         "Under the new name, it would start empty, and pending timers would never fire.",
         _ABANDONED,
+    ),
+    ChangeKind.TABLE_REDECLARED: Rule(
+        Method.REBUILD,
+        "Declare a table, an aggregate, timers or a join again that a deployment has removed",
+        "It would continue with its former entries, which lack the updates from the time in "
+        "between. Under a new name, it starts empty.",
+        _UNSAFE,
     ),
     ChangeKind.DEFINITION_CHANGED: Rule(
         Method.REBUILD,

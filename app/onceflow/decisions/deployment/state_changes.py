@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator, Mapping
+from datetime import UTC, datetime
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
@@ -72,6 +73,22 @@ def compare_state(
             if _has_key_index(table, now) and not _has_key_index(old, before):
                 topic = old.definition.changelog
                 yield Change(ChangeKind.KEY_INDEX_ADDED, table.name, "its key index is new", topic)
+
+
+def compare_redeclared(
+    old: TableVersion | None, new: TableVersion, removed_ms: int
+) -> Iterator[Change]:
+    """Compare a table with the entries that it had when it was removed, if they are described.
+
+    A table that follows topics, and a table join, catch up by themselves.
+    """
+    traits, topic = new.definition.traits, new.definition.changelog
+    if traits.get("source topics", "none") == "none" and traits.get("kind") != "join state":
+        at = datetime.fromtimestamp(removed_ms // 1000, UTC)
+        when = f"at {at:%Y-%m-%d %H:%M:%S} UTC" if removed_ms else "earlier"
+        yield Change(ChangeKind.TABLE_REDECLARED, new.owner, f"it was removed {when}", topic)
+    for each in _compare_table(old, new) if old else ():
+        yield each._replace(topic=topic)
 
 
 def _has_key_index(table: TableVersion, tables: Mapping[str, TableVersion]) -> bool:

@@ -204,6 +204,19 @@ class TableUsage(Struct, frozen=True, omit_defaults=True):
     fed_with: TableInputs | None = None
 
 
+class TableRecord(Struct, frozen=True, omit_defaults=True):
+    """What is known of the entries in a changelog, whichever code has claimed partitions last.
+
+    Attributes:
+        removed_ms: The Unix time at which a deployment abandoned the table; 0 while it is in use.
+    """
+
+    name: str
+    definition: TableDefinition
+    usage: TableUsage
+    removed_ms: int = 0
+
+
 class ProgramDefinition(Struct, frozen=True):
     """What a program reads and writes, as far as its declarations and code show it.
 

@@ -27,6 +27,7 @@ from onceflow.decisions.upgrade.table_manifest import (
     Manifest,
     ShadowPlan,
     StoredEdge,
+    TableRecord,
 )
 from onceflow.engine.metadata import key_codecs as keys
 from onceflow.engine.metadata import value_codecs as values
@@ -214,6 +215,12 @@ STORED_TABLES = Kind(
     Fate.REWRITTEN, Fate.KEPT, Fate.KEPT, Fate.REWRITTEN,
 )
 """Describes the state that a command has left in changelogs without `TOPIC`, until a claim."""
+
+TABLE_RECORD = Kind(
+    "manifest table ", keys.NAME, values.json(TableRecord),
+    Fate.DELETED_WITH_TABLES, Fate.KEPT, Fate.KEPT, Fate.DELETED,
+)
+"""A table, by its changelog. Only a start changes it, so an old worker's claim hides nothing."""
 
 SCATTERED_TABLE = Kind(
     "table ", keys.NAME, values.FLAG,

@@ -24,6 +24,7 @@ from onceflow.decisions.deployment.rules import Change, ChangeKind, Method
 from onceflow.engine.metadata import kinds
 from onceflow.engine.runtime.deployment_planning import assess_deployment, create_situation
 from onceflow.engine.runtime.deployment_review import DeploymentReview
+from onceflow.engine.runtime.table_records import update_table_records
 from onceflow.environment import env
 from onceflow.errors import ConfigError, StorageFailed
 from onceflow.ids import Partition
@@ -81,6 +82,7 @@ async def refuse_harmful_deployment(components: EngineComponents) -> None:
             harms, found.changes, plan, ignored, has_failed=found.situation.has_failed
         )
     await _watch_undeclared_fields(components, review)
+    await update_table_records(components, review, is_restart=parts == last_parts)
     if parts != last_parts:
         with suppress(StorageFailed):
             replace_file(path, parts)

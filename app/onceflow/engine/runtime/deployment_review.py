@@ -28,6 +28,7 @@ from onceflow.decisions.deployment.input_changes import compare_stream_times
 from onceflow.decisions.deployment.rules import Change, ChangeKind
 from onceflow.decisions.deployment.state_changes import (
     TableVersion,
+    compare_redeclared,
     compare_state,
     list_table_versions,
     may_undo_growth,
@@ -79,7 +80,9 @@ class DeploymentReview:
         known: The topics that the application uses. A reset forgets them, but not the manifest.
         left: The changelogs whose state a reset, restore or import has left for the next start.
         stored: The main record of the manifest, if there is one.
-        running: The stored manifest. If there is none, it is inferred from the topics.
+        records: The `TableRecord` of each changelog.
+        running: The stored manifest, with the tables that only some workers have. If there is
+            none, it is inferred from the topics.
     """
 
     def __init__(
@@ -96,6 +99,20 @@ class DeploymentReview:
         if self.left:
             tables, program = self.running.tables | stored.tables, self.running.program
             self.running = replace(self.running, tables=tables, program=stored.program or program)
+        self.records = metadata.scan(kinds.TABLE_RECORD)
+        self.running = self._apply_records(self.running)
+
+    def _apply_records(self, manifest: Manifest) -> Manifest:
+        """Undo what the claim of an old worker has done to the tables during a rolling restart."""
+        if manifest.program is None:
+            return manifest
+        removed = {topic for topic, each in self.records.items() if each.removed_ms}
+        added = [e for topic, e in self.records.items() if topic in self.known.keys() - removed]
+        tables = {each.name: each.definition for each in added}
+        tables |= {name: e for name, e in manifest.tables.items() if e.changelog not in removed}
+        usages = {each.name: each.usage for each in added} | manifest.program.tables
+        usages = {name: each for name, each in usages.items() if name in tables}
+        return replace(manifest, tables=tables, program=replace(manifest.program, tables=usages))
 
     @cached_property
     def program(self) -> ProgramDefinition:
@@ -226,6 +243,9 @@ class DeploymentReview:
         ``altered`` has what the tables of sinks need. Such a table may reject the rows that wait.
         """
         changes = [*await self.find_topology_changes(), *altered, *await self._find_state_changes()]
+        if redeclared := await self._compare_redeclared_tables():
+            added = {(ChangeKind.TABLE_ADDED, each.subject) for each in redeclared}
+            changes = [e for e in changes if (e.kind, e.subject) not in added] + redeclared
         sinks = {each.subject for each in altered if each.kind is ChangeKind.OUTBOX_TABLE_CHANGED}
         topics = {topic for name, topic in self.before.sinks.items() if name in sinks}
         topics |= {each.topic for each in changes if each.kind in _REMOVALS}
@@ -244,6 +264,20 @@ class DeploymentReview:
             if max(counts, default=0) > old[each].definition.partitions:
                 new[each] = omit_regrouping(old[each], new[each])
         return self._compare_tables(old, new)
+
+    async def _compare_redeclared_tables(self) -> list[Change]:
+        """Find the added tables that have entries from before their removal."""
+        (old, new), found = self._map_tables(), list[Change]()
+        owners = {each.owner for each in old.values()}
+        for topic, table in new.items():
+            record = self.records.get(topic)
+            removed_ms = record.removed_ms if record else 0
+            is_removed = bool(removed_ms) if record else topic in self.known
+            is_added = topic not in old and table.owner not in owners
+            if is_added and is_removed and await self.has_records(topic):
+                before = record and TableVersion(record.name, record.definition, record.usage)
+                found += compare_redeclared(before, table, removed_ms)
+        return found
 
     async def drop_changes_of_empty_tables(self, changes: Iterable[Change]) -> list[Change]:
         tables = {each.changelog for each in self.running.tables.values()}

@@ -30,7 +30,9 @@ from onceflow.decisions.upgrade.table_manifest import (
     ShadowTablePlan,
     StoredEdge,
     TableDefinition,
+    TableRecord,
     TableTreatment,
+    TableUsage,
 )
 from onceflow.engine.metadata import fates, kinds, values
 from onceflow.engine.metadata.records import Fate, Kind
@@ -79,6 +81,7 @@ EXAMPLES = {
     "QUOTED_TOPIC": ("a", True),
     "AGENT_BEHAVIOR": ("key_order_ignored shop.book", True),
     "STORED_TABLES": (None, Manifest({"t": TableDefinition("c", 2)})),
+    "TABLE_RECORD": ("c", TableRecord("t", TableDefinition("c", 2), TableUsage(("a",)), 5)),
     "SCATTERED_TABLE": ("my table", True),
     "PARTITION_ACCESS": ((values.PartitionAccess("a", Access.USES, "t"), "agent:x"), True),
     "FIRST_OFFSET": (P, 7),
@@ -213,7 +216,7 @@ def test_a_fate_allows_values_or_tombstones(command, name, values_and_tombstones
             False,
             (
                 "CORRECTION HORIZON CLOSE_DELAY CLOSE_TIME CLOSED_ON_REQUEST KEY_RULE RIGHT_KEYS "
-                "ID_RETENTION ID_FIELD_ORDERS"
+                "ID_RETENTION ID_FIELD_ORDERS TABLE_RECORD"
             ),
         ),
         (
@@ -221,7 +224,8 @@ def test_a_fate_allows_values_or_tombstones(command, name, values_and_tombstones
             True,
             (
                 "CORRECTION HORIZON CLOSE_DELAY CLOSE_TIME CLOSED_ON_REQUEST STANDBY_PLAN "
-                "DEACTIVATION COPY_POSITION KEY_RULE RIGHT_KEYS ID_RETENTION ID_FIELD_ORDERS"
+                "DEACTIVATION COPY_POSITION KEY_RULE RIGHT_KEYS ID_RETENTION ID_FIELD_ORDERS "
+                "TABLE_RECORD"
             ),
         ),
     ],
