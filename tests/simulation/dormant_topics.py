@@ -56,6 +56,16 @@ def _declare_timers(app, target, number):
     return postpone
 
 
+def _declare_table(app, source):
+    """Without a table of its own, a pattern reads topics of any partition count directly."""
+    seen = app.Table("seen", default=int)
+
+    @app.agent(source, name="remember")
+    async def remember(stream):
+        async for event in stream.events():
+            seen[event.key] += 1
+
+
 class Billing:
     """Counts the records of each tenant per window.
 
@@ -70,6 +80,7 @@ class Billing:
         self.partitions = options.get("partitions", 1)
         self.workers = options.get("workers", 1)
         self.idle_after_s = options.get("idle_after")
+        self.has_misfits = bool(options.get("misfits"))
         self.sent = Counter()
         self.topics = {}
         for topic in ("usage-big", "usage-small", "parsed", "extra", "invoices"):
@@ -81,7 +92,7 @@ class Billing:
             "billing",
             topic_partitions=self.partitions,
             web_enabled=False,
-            ignore_diagnostics=ignored,
+            ignore_diagnostics=[] if self.has_misfits else ignored,
         )
         invoices = app.topic("invoices", key_type=str, value_serializer="json")
 
@@ -116,6 +127,8 @@ class Billing:
         options = {"key_type": str, "value_serializer": "json", "idle_after": self.idle_after_s}
         if self.source == "pattern":
             return [app.topic(pattern="usage-", **options)]
+        if self.source == "mixed":
+            return [app.topic("usage-big", **options), app.topic(pattern="usage-[^b]", **options)]
         if self.source == "list":
             return [app.topic("usage-big", "usage-small", **options)]
         return [app.topic("usage-big", **options), app.topic("usage-small", **options)]
@@ -123,6 +136,8 @@ class Billing:
     def _declare_route(self, app, source, number):
         if self.route in ("direct", "previous"):
             return source
+        if self.has_misfits:
+            _declare_table(app, source)
         if self.route in ("group_by", "sorted", "sorted_previous"):
             return app.group_by(source, "tenant", name=f"tenant{number}")
         return self._declare_first_stage(app, source, number)
@@ -289,6 +304,38 @@ def acl_follows(billing):
     billing.kafka.set_read_acl("usage-c", is_granted=False)
     billing.stay_live(10, ("big", "c"))
     billing.kafka.set_read_acl("usage-c", is_granted=True)
+    billing.expect_result_within(STALL_S)
+    billing.expect_all_billed()
+
+
+def deleted_beside_history(billing):
+    """The repartition topic of a deleted topic holds nothing back, until another one needs it."""
+    billing.kafka.delete_topic("usage-small")
+    billing.send("big", DAY_S)
+    billing.start()
+    billing.simulation.sleep(5)
+    for name, age_s in (("c", DAY_S), ("d", DAY_S - 1000)):
+        billed = billing.count_billed()
+        billing.kafka.create_topic(f"usage-{name}", 2)
+        billing.send(name, age_s)
+        billing.simulation.sleep(10)
+        for later_s in (400, 500):  # A second stage needs a later result of the first.
+            billing.send("big", age_s - later_s, key="later")
+        billing.simulation.sleep(10)
+        assert billing.count_billed() == billed
+        billing.kafka.delete_topic(f"usage-{name}")
+        billing.simulation.sleep(SOON_S)
+        assert billing.count_billed()["big"] == billing.count_billed()[name] == 1
+
+
+def deleted_beside_live_input(billing):
+    """The pattern loses its only topic."""
+    billing.start()
+    billing.stay_live(5, ("big", "small"))
+    billing.stay_live(3)
+    billing.kafka.delete_topic("usage-small")
+    billing.expect_result_within(STALL_S)
+    billing.restart(5)
     billing.expect_result_within(STALL_S)
     billing.expect_all_billed()
 

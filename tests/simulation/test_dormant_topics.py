@@ -21,6 +21,8 @@ REGULAR = (
     "load_beside_live_input list direct partitions=2",
     "new_topics pattern direct",
     "acl_follows pattern group_by",
+    "deleted_beside_history pattern direct misfits=1",
+    "deleted_beside_live_input mixed group_by",
 )
 OTHERS = (
     *(f"{name} separate {route}" for name in ("dormant", "empty") for route in ROUTES),
@@ -39,6 +41,8 @@ OTHERS = (
     "files_beside_live_input list direct partitions=2",
     "files_beside_live_input list group_by partitions=2",
     "acl_follows pattern direct",
+    *(f"deleted_beside_history pattern {e} misfits=1" for e in ("sorted", "send", "windows")),
+    "deleted_beside_history pattern group_by misfits=1 workers=2",
 )
 
 

@@ -12,7 +12,6 @@ from contextlib import suppress
 from functools import partial
 from itertools import count
 
-from onceflow.ids import PATTERN_REPARTITION_SUFFIX
 from onceflow.kafka.partitioner import partition_for
 from onceflow.observe.logs import StructuredLogMessage
 from onceflow.simulation.faults import inject_faults
@@ -128,11 +127,6 @@ class Run:
     def write_sentinels(self) -> None:
         """Advance each partition to the time at which the last window or session is due."""
         numbers, at_ms = count(_FIRST_SENTINEL), self.oracle.due_ms
-        counts = self.kafka.topics()
-        has_misfit = any(counts[each] != self.design.partitions for each in self.inputs)
-        if not has_misfit and any(each.endswith(PATTERN_REPARTITION_SUFFIX) for each in counts):
-            # Like any empty topic, the repartition topic would hold back these old timestamps.
-            self.create_topic(Step(0, "create misfit", "orders.last"))
         for topic in self.inputs:
             for number in range(partitions := self.kafka.topics()[topic]):
                 keys = map("end{}".format, count())

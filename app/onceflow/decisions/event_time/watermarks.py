@@ -200,6 +200,7 @@ class Progress(NamedTuple):
         scanned_ms: the time up to which no unknown topic of a pattern can have had records. The
             watermark does not pass it. It is None if no pattern matters to the partition.
         has_results: whether windows or timers of the application send their results here.
+        has_ended: whether all upstream topics are deleted, and all their records are processed.
     """
 
     latest_ms: int | None = None
@@ -216,6 +217,7 @@ class Progress(NamedTuple):
     is_unused: bool = False
     scanned_ms: int | None = None
     has_results: bool = False
+    has_ended: bool = False
 
     @property
     def sender_ms(self) -> int | None:
@@ -286,6 +288,7 @@ class InputWatermark(Struct, frozen=True):
         sender_ms: the watermark of an idle partition's senders, if they have a backlog or emit
             results. No table passes it, even if it ignores the partition.
         is_unused: see `Progress`. Tables with other input wait only for ``sender_ms``.
+        has_ended: see `Progress`. The partition is then an input of no table.
     """
 
     watermark_ms: int | None = None
@@ -300,6 +303,7 @@ class InputWatermark(Struct, frozen=True):
     topic_lag_ms: int | None = None
     sender_ms: int | None = None
     is_unused: bool = False
+    has_ended: bool = False
     _age_sampled_ms: int = 0
     _ended_idleness_ms: tuple[int, int] | None = None
     """The start and the end of the last idle period, until the next record is processed."""
@@ -444,6 +448,7 @@ class InputWatermark(Struct, frozen=True):
                 quiet_since_ms=idle_since_ms,
                 sender_ms=progress.sender_ms if progress.is_unused else None,
                 is_unused=progress.is_unused,
+                has_ended=progress.has_ended,
             )
         if progress.latest_ms is None and progress.is_caught_up and self.idle_since_ms is not None:
             own_ms = self._idle_watermark_ms(now_ms - progress.unconfirmed_ms, idle_timeout)
@@ -774,9 +779,7 @@ class WatermarkState:
 def _select_table_input_watermarks(
     inputs: Mapping[Partition, InputWatermark], feeds: FeedingTopics
 ) -> Mapping[Partition, InputWatermark]:
-    return {
-        partition: watermark for partition, watermark in inputs.items() if partition.topic in feeds
-    }
+    return {each: at for each, at in inputs.items() if each.topic in feeds and not at.has_ended}
 
 
 def _select_inputs_blocking_watermark(

@@ -33,6 +33,7 @@ from onceflow.decisions.event_time.watermarks import (
     WatermarkBlockingPartition,
 )
 from onceflow.decisions.order.sort_state import SortState, get_key_time_ms
+from onceflow.engine.watermarks.ended_partitions import EndedPartitions
 from onceflow.engine.watermarks.idle_timeout import (
     get_inherited_idle_timeout,
     get_longest_declared_timeout_ms,
@@ -91,6 +92,7 @@ class UpstreamWatermarks:
         self.poller = poller
         self.quiet = QuietPartitions(context, timed_by_value)
         self.scans = ScanLimit(context, graph)
+        self._ended = EndedPartitions(context, graph)
         self.backlogged_topics: set[str] = set()
         """The topics whose senders have yet to process input that the previous poll has seen."""
         self._stages = NO_STAGES
@@ -198,6 +200,7 @@ class UpstreamWatermarks:
         }
         wanted = self.quiet.list_wanted_partitions().union(own, *sources.values())
         counts = self._counts
+        flow = self._graph.flow
         limits_ms = {each: self.scans.get_limit_ms(each) for each in sources}
         markers, ends = await self.poller.poll_sources(wanted)
         self.quiet.add_poll(markers, now_ms)
@@ -206,6 +209,7 @@ class UpstreamWatermarks:
         idle_timeout = partial(get_inherited_idle_timeout, self._context, self._graph)
         self._markers = markers
         self._find_backlogs(markers, ends)
+        self._ended.add_poll(flow, markers, self._is_processed)
         if merged := self._stages.merged_topics.keys():
             empty = merged - {each.topic for each, end in ends.items() if end}
             self._unused_topics = {topic for topic, each in origins.items() if each <= empty}
@@ -219,6 +223,7 @@ class UpstreamWatermarks:
                 }
                 if topic in self._graph.joins:
                     self._skip_finished_join_steps(topic, snapshots)
+                snapshots = self._ended.remove_from(snapshots)
                 known = self._sources.get(topic) or SourceWatermarks.initial()
                 polled = known.with_poll_result(snapshots, now_ms, age_ms, idle_timeout)
                 for source in self.backlogged_topics & {each.topic for each in partitions}:
@@ -249,11 +254,16 @@ class UpstreamWatermarks:
         if all(
             _marker_watermark_ms(at) is not None  # Otherwise it cannot show unsent responses.
             and not _marker_has_unsent_results(at)
-            and self.poller.skip_markers(each, at.offset or 0) >= self._ends[each]
+            and self._is_processed(each)
             for each, at in steps.items()
         ):
             for each in steps:
                 del snapshots[each]
+
+    def _is_processed(self, partition: Partition) -> bool:
+        """Return whether the last poll has found a partition committed to its end."""
+        offset = self._markers[partition].offset or 0
+        return self.poller.skip_markers(partition, offset) >= self._ends[partition]
 
     def _find_backlogs(
         self, markers: Mapping[Partition, CommittedOffset], ends: Mapping[Partition, int]
@@ -337,6 +347,8 @@ class UpstreamWatermarks:
         pending = self._inputs[partition].progress.marks
         if pending is None:
             return Progress()
+        if partition in self._ended:
+            return Progress(upstream=UpstreamWatermarkProgress(), has_ended=True)
         sort = self.sorted.get_state(partition, position)
         if sort is None:
             found = pending.progress_at(self.sorted.skip_markers(partition, position))
