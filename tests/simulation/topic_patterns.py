@@ -914,6 +914,30 @@ def commands_name_what_a_deletion_has_lost(shop):
 
 
 @scenario
+def a_reset_accepts_each_deletion_once(shop):
+    state_losses(shop)
+    for count in (2, 3, 1):
+        add_topic(shop, "pay.de", count)
+        shop.stop(shop.start())
+        shop.run("reset MODULE:APP")
+        shop.kafka.delete_topic("pay.de")
+        if count == 3:
+            shop.kafka.create_topic("pay.de", 1)
+        shop.stop(shop.start())
+        restore = save(shop) if count == 1 else None
+        shop.run("reset MODULE:APP --execute --keep-tables --to kept")
+        assert "pay.de was deleted" in shop.run("reset MODULE:APP --execute", 4)
+        shop.run(RESET)
+        shop.stop(shop.start())
+        shop.run("reset MODULE:APP --execute")
+        if count == 3:
+            shop.kafka.delete_topic("pay.de")
+            shop.run(RESET)
+    shop.run(restore)
+    assert "pay.de was deleted" in shop.run("reset MODULE:APP", 4)
+
+
+@scenario
 def commands_say_what_a_pattern_reads(shop):
     shop.deploy(balances, ignore_diagnostics=["record_key_elsewhere"])
     shop.stop(shop.start())

@@ -25,7 +25,7 @@ from onceflow.operate.reset.idempotency_keys import (
 )
 from onceflow.operate.reset.lost_input import (
     LostInput,
-    build_first_offset_records,
+    build_first_input_records,
     iter_edit_harms,
     iter_lost_input,
 )
@@ -93,7 +93,7 @@ async def _add_final_records(
     runtime: EngineRuntime, plan: ResetPlan, request: ResetRequest, state: StoppedAppState
 ) -> ResetPlan:
     plan = await add_repairs_to_reset_plan(runtime.app, plan)
-    plan = replace(plan, notes=[*plan.notes, *build_first_offset_records(plan, state)])
+    plan = replace(plan, notes=[*plan.notes, *build_first_input_records(plan, state)])
     return await add_unrecorded_move_to_reset_plan(runtime, plan, request, state)
 
 

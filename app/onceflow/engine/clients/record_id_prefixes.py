@@ -52,7 +52,7 @@ def set_record_id_prefixes(
 async def prepare_record_ids(
     context: WorkerContext, backup: OffsetBackup, history: AppHistoryLoader
 ) -> None:
-    """Choose the prefixes before a takeover, and have its claim store new first topic ids."""
+    """Choose the prefixes before a takeover, and have its claim store the first ids of names."""
     metadata, read = backup.store.snapshot, context.topology.partition_counts
     topic_ids = {name: at.topic_id for name, at in backup.topics.items() if name in read}
     first_ids = find_first_topic_ids(history.inherited_metadata)
@@ -62,3 +62,7 @@ async def prepare_record_ids(
     set_record_id_prefixes(context, first_ids, topic_ids)
     for name, topic_id in select_unstored_ids(first_ids, metadata).items():
         backup.store.put(kinds.FIRST_TOPIC_ID, name, topic_id)
+    stored = metadata.scan(kinds.FIRST_READ_ID)
+    for name, known_id in (history.inherited_metadata.scan(kinds.FIRST_READ_ID) | stored).items():
+        if (topic_id := known_id or topic_ids.get(name, "")) != stored.get(name):
+            backup.store.put(kinds.FIRST_READ_ID, name, topic_id)

@@ -68,6 +68,15 @@ FIRST_TOPIC_ID = Kind(
 )
 """The id of the first topic of a name, on which idempotency keys depend; see `first_topic_ids`."""
 
+FIRST_READ_ID = Kind(
+    "first read id ", keys.NAME, values.NAME,
+    Fate.REWRITTEN, Fate.KEPT, Fate.KEPT, Fate.COPIED,
+)
+"""The first topic of a name that the tables may include, if a reset has removed an earlier one.
+
+It is empty until there is such a topic. Without this record, it is that of `FIRST_TOPIC_ID`.
+"""
+
 KEY_RANGES = Kind(
     "shared keys ", keys.PARTITION, values.json(KeyRanges),
     Fate.REWRITTEN, Fate.REWRITTEN, Fate.KEPT, Fate.REWRITTEN,

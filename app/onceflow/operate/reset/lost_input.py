@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from enum import StrEnum
 from typing import Final, NamedTuple
 
@@ -96,25 +96,32 @@ def iter_lost_input(
                 yield LostInput(topic, cause, tables)
 
 
-def build_first_offset_records(plan: ResetPlan, state: StoppedAppState) -> list[MetadataRecord]:
+def build_first_input_records(plan: ResetPlan, state: StoppedAppState) -> list[MetadataRecord]:
     """Record where emptied tables begin, so that a later reset misses no earlier input."""
     offsets: dict[Partition, int | None] = dict.fromkeys(state.metadata.scan(kinds.FIRST_OFFSET))
+    deleted: Iterable[str] = ()
     if plan.tables is TableResetMode.EMPTIED and not state.is_standby:
         offsets |= {partition: after for partition, _, after in plan.moves if after >= 0}
-    return [kinds.FIRST_OFFSET.encode(*each) for each in offsets.items()]
+        deleted = _find_deleted_matches(plan.app_id, state)
+    return [
+        *(kinds.FIRST_OFFSET.encode(*each) for each in offsets.items()),
+        *(kinds.FIRST_READ_ID.encode(name, state.topic_ids.get(name, "")) for name in deleted),
+    ]
 
 
 def _find_deleted_matches(app_id: str, state: StoppedAppState) -> dict[str, list[str]]:
     """Return the deleted or recreated topics of patterns, each with its patterns' present topics.
 
-    Workers continue without such a topic, so only its first topic id remains of it.
+    Workers continue without such a topic, so only its id remains of it. It no longer counts once a
+    reset has emptied the tables.
     """
     flags = dict(state.metadata.get(kinds.PATTERNS) or ())
     found: dict[str, list[str]] = {}
-    for name, first_id in find_first_topic_ids(state.metadata).items():
+    first_ids = find_first_topic_ids(state.metadata) | state.metadata.scan(kinds.FIRST_READ_ID)
+    for name, first_id in first_ids.items():
         is_intact = name in state.topic_ids and is_same_topic(first_id, state.topic_ids[name])
         is_own = is_reserved_topic(name, [app_id]) or is_internal_topic(name, state.metadata)
-        if is_intact or name == OTHER_TOPICS or is_own:
+        if is_intact or not first_id or name == OTHER_TOPICS or is_own:
             continue
         for each in state.topology.patterns if state.topology else ():
             if re.match(each.pattern, name, flags.get(each.pattern, 0)):
@@ -123,8 +130,11 @@ def _find_deleted_matches(app_id: str, state: StoppedAppState) -> dict[str, list
 
 
 def _find_cause(search: RecordSearch, topic: str, state: StoppedAppState) -> InputLossCause | None:
-    backed_up = state.metadata.scan(kinds.POSITION)
-    partitions = [each for each in (*backed_up, *state.bounds) if each.topic == topic]
+    backups = {p: at for p, at in state.metadata.scan(kinds.POSITION).items() if p.topic == topic}
+    topic_id = state.topic_ids.get(topic, "")
+    # A reset leaves the backups of the further partitions that an earlier topic had.
+    present = [each for each, at in backups.items() if is_same_topic(at.topic_id, topic_id)]
+    partitions = [each for each in (*(present or backups), *state.bounds) if each.topic == topic]
     if any(each in state.made_again or each not in state.bounds for each in partitions):
         return InputLossCause.RECREATED
     read = {each: offsets for each in partitions if (offsets := _find_read_offsets(each, state))}

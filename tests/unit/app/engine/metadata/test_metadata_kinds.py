@@ -61,6 +61,7 @@ EXAMPLES = {
     "POSITION": (P, OffsetBackupRecord("id", 7, "m", True, (), 0, 2, 3)),
     "TOPIC": ("a", TOPIC),
     "FIRST_TOPIC_ID": ("a", "id"),
+    "FIRST_READ_ID": ("a", ""),
     "KEY_RANGES": (P, values.KeyRanges("id", (0, 7))),
     "KEY_PROGRESS": (P, ("id", 9)),
     "KEY_SCOPE": ("shop.bill", values.KeyScope("shop", "shop.bill", ("a",), ("shop.charge",))),
