@@ -180,9 +180,9 @@ def test_calendar_windows_closed_sessions_and_topic_patterns_give_exact_results(
     # The last seed is one of the ordinary sweep. 31, 58 and 69 find the features' mutations.
     # In 3000716, a worker is stopped while it subscribes to a new topic.
     # In 3000941, it asks for the end of a deleted topic just as an outage ends.
-    requests = [
-        {"seed": seed, "scenario": "billing"} for seed in (31, 57, 58, 69, 3000716, 3000941)
-    ]
+    # In 2824, the last topic with another partition count is deleted.
+    seeds = 31, 57, 58, 69, 2824, 3000716, 3000941
+    requests = [{"seed": seed, "scenario": "billing"} for seed in seeds]
     outcomes = [*run_requests([*requests, {"seed": 264}])]
     assert {each.seed: each.problems for each in outcomes if each.problems} == {}
     assert all(any(path.startswith("billing.") for path in each.paths) for each in outcomes)
