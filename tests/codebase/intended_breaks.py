@@ -39,6 +39,7 @@ _EVENTS = (
 
 ANNOUNCED: dict[str, tuple[str, ...]] = {
     "onceflow succession": ("onceflow succession*",),
+    "upgrade cutover": ("onceflow upgrade *(--accept=False)",),
     "dlq replay": ("onceflow dlq replay(--accept=False)",),
     "record_bound_s": ("*record_bound_s*",),
     "revoke_bound_s": ("*revoke_bound_s*",),

@@ -7,6 +7,8 @@ import re
 import onceflow
 from codebase.sources import ROOT, expect_none, production
 from onceflow.cli.manual import read_manual
+from onceflow.decisions.deployment.rules import RULES
+from onceflow.engine.execution.key_origins import KEY_ORIGIN_HEADER
 from onceflow.engine.failures.dead_letters import HEADERS
 from onceflow.observe.diagnostic_kinds import DiagnosticKind
 from onceflow.observe.log_events import LogEvent
@@ -66,12 +68,13 @@ def test_every_log_event_is_logged_somewhere():
 
 def test_every_diagnostic_is_reported_somewhere():
     used = {name for m in production() for name in re.findall(r"DiagnosticKind\.(\w+)", m.text)}
+    used |= {rule.diagnostic.upper() for rule in RULES.values()}
     expect_none({kind.name for kind in DiagnosticKind} - used)
 
 
 def test_headers_of_dead_letters_are_those_of_the_guide():
     text = guide("error-handling.md").partition("| Header | Content |")[2].partition("\n#")[0]
-    assert set(re.findall(r"`(onceflow-[a-z-]+)`", text)) == set(HEADERS)
+    assert set(re.findall(r"`(onceflow-[a-z-]+)`", text)) == {*HEADERS, KEY_ORIGIN_HEADER}
 
 
 def test_public_names_in_documents_exist():

@@ -267,7 +267,7 @@ def test_every_path_is_described():
 
 def test_every_query_parameter_is_described():
     listed = words_in_code(first_column(sections(HTTP_API)["Query parameters"], "Parameter"))
-    assert listed == query_api._PARAM_PARSERS.keys() - {"owner", "encoded", "equal_to"}
+    assert listed == query_api._PARAMS - {"owner", "encoded", "equal_to"}
 
 
 def test_every_status_of_a_failed_query_is_described():

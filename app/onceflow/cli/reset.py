@@ -32,7 +32,7 @@ from onceflow.cli.target_app_options import (
     load_stopped_app,
 )
 from onceflow.cli.transaction_log_connection import CoordinatorCliOptions, Endpoints, TimeoutOption
-from onceflow.decisions.harms import HarmName
+from onceflow.decisions.harms import REWIND_HARMS, HarmName
 from onceflow.errors import ConfigError
 from onceflow.ids import Partition
 
@@ -106,15 +106,7 @@ class ResetCliOptions:
     ] = False
     accept: Annotated[
         list[str] | None,
-        accept_option(
-            HarmName.LOST_INPUT,
-            HarmName.REPEATED_INPUT,
-            HarmName.SKIPPED_INPUT,
-            HarmName.REORDERED_INPUT,
-            HarmName.REPEATED_ROWS,
-            HarmName.REPEATED_CALLS,
-            HarmName.SKIPPED_CALLS,
-        ),
+        accept_option(*REWIND_HARMS, HarmName.REORDERED_INPUT, HarmName.SKIPPED_CALLS),
     ] = None
     endpoints: Endpoints = None
     timeout_s: TimeoutOption = 30.0

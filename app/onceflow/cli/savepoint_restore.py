@@ -37,7 +37,7 @@ from onceflow.cli.shared_options import (
 )
 from onceflow.cli.target_app_options import AppPath, BrokerOption
 from onceflow.cli.transaction_log_connection import CoordinatorCliOptions, Endpoints, TimeoutOption
-from onceflow.decisions.harms import HarmName
+from onceflow.decisions.harms import REWIND_HARMS, HarmName
 from onceflow.output_name_suffix import SUFFIX_VARIABLE
 
 if TYPE_CHECKING:
@@ -109,14 +109,7 @@ class RestoreCliOptions:
     ] = False
     accept: Annotated[
         list[str] | None,
-        accept_option(
-            HarmName.LOST_INPUT,
-            HarmName.REPEATED_INPUT,
-            HarmName.SKIPPED_INPUT,
-            HarmName.REPEATED_ROWS,
-            HarmName.REPEATED_CALLS,
-            HarmName.STALE_STATE,
-        ),
+        accept_option(*REWIND_HARMS, HarmName.STALE_STATE),
     ] = None
     endpoints: Endpoints = None
     timeout_s: TimeoutOption = 30.0

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from enum import StrEnum, auto
+from typing import Final
 
 
 class HarmName(StrEnum):
@@ -74,6 +75,16 @@ class HarmName(StrEnum):
     """A paused agent would run."""
     UNCHECKED_SINK = auto()
     """A sink that cannot be reached may still need the data that would be deleted."""
+
+
+REWIND_HARMS: Final = (
+    HarmName.LOST_INPUT,
+    HarmName.REPEATED_INPUT,
+    HarmName.SKIPPED_INPUT,
+    HarmName.REPEATED_ROWS,
+    HarmName.REPEATED_CALLS,
+)
+"""The harms that both a reset and a restore can cause."""
 
 
 @dataclass(frozen=True, slots=True)

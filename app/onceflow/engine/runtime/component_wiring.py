@@ -101,7 +101,7 @@ from onceflow.engine.upgrade.planner import ShadowPlanner
 from onceflow.engine.upgrade.role_watcher import UpgradeRoleWatcher
 from onceflow.engine.upgrade.table_copier import UpgradeTableCopier
 from onceflow.environment import env
-from onceflow.errors import ConfigError, DataAtRisk
+from onceflow.errors import DataAtRisk
 from onceflow.ids import AttemptId, new_worker_instance_id
 from onceflow.settings import Settings
 
@@ -185,9 +185,7 @@ class EngineComponents:
         try:
             if isinstance(error, DataAtRisk):
                 self.stores.flush_open_stores()  # They may have state that Kafka has lost.
-            is_starting = self.topic_creator.requested_counts and not self.exits.has_claimed
-            if isinstance(error, ConfigError) or is_starting:
-                self.rejected_start.record_rejection()
+            self.rejected_start.record_if_rejected(error, has_claimed=self.exits.has_claimed)
             if not isinstance(error, MemoryError):  # A poison pill may have exhausted the memory.
                 self.exits.record_exit()
         finally:

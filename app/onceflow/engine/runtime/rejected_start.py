@@ -89,6 +89,12 @@ class RejectedStartCleaner:
     offset_backup: OffsetBackup
     stores: StoreManager
 
+    def record_if_rejected(self, error: BaseException, *, has_claimed: bool) -> None:
+        """Record an exit for a mistake in the program, or for any error during the start."""
+        is_starting = self.topic_creator.requested_counts and not has_claimed
+        if isinstance(error, ConfigError) or is_starting:
+            self.record_rejection()
+
     def record_rejection(self) -> None:
         """List this worker's topics for the next start. This call blocks."""
         backup, clients, creator = self.offset_backup, self.clients, self.topic_creator

@@ -57,6 +57,7 @@ from onceflow.operate.check.broker_features import (
     check_history_retention,
     check_optional_broker_features,
 )
+from onceflow.operate.check.broker_settings import check_broker_settings, check_poll_interval
 from onceflow.operate.check.committed_offsets import check_committed_offsets
 from onceflow.operate.check.deployment import PlanRequest, build_deployment_plan, report_plan
 from onceflow.operate.check.diagnostics import check_program
@@ -404,8 +405,8 @@ class _PreflightCheckRunner:
             rules.report_reachable_brokers(cluster),
             rules.check_api_versions(versions),
             *rules.check_group_protocol(versions, settings),
-            *rules.check_broker_settings(cluster, settings),
-            rules.check_poll_interval(settings),
+            *check_broker_settings(cluster, settings),
+            check_poll_interval(settings),
         ]
         try:
             await self._check_transactions(admin, cluster)

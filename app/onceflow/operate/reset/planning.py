@@ -157,13 +157,7 @@ class ResetPlan(LockoutPlan):
 def plan_reset(
     app_id: str, request: ResetRequest, state: StoppedAppState, guard: str = RESET_GUARD
 ) -> ResetPlan:
-    read = {partition.topic for partition in state.bounds}
-    unknown_topics = sorted((request.at_end - read) | {p.topic for p in request.offsets} - read)
-    if unknown_topics:
-        raise ConfigError(
-            f"The application does not read {', '.join(unknown_topics)}. Nothing was changed. Its "
-            f"input topics are: {', '.join(sorted(read)) or 'none yet'}."
-        )
+    _check_named_topics(request, state)
     if keeps_state := request.tables is TableResetMode.KEPT and bool(state.changelogs):
         state = _discard_rewound_offsets(state)
     known = {p: at.offset for p, at in state.kept.items()}
@@ -183,15 +177,12 @@ def plan_reset(
         if at is not None
     ]
     resumed = {p: to for p, _, to in moves if keeps_state}
+    is_emptied = request.tables is TableResetMode.EMPTIED
     return ResetPlan(
         app_id=app_id,
         moves=moves,
-        changelogs=[
-            each
-            for each in state.changelogs
-            if each.offsets and request.tables is TableResetMode.EMPTIED
-        ],
-        directories=state.directories if request.tables is TableResetMode.EMPTIED else (),
+        changelogs=[each for each in state.changelogs if each.offsets and is_emptied],
+        directories=state.directories if is_emptied else (),
         to_fence=state.unreleased_owners,
         refusals=[*_iter_refusals(request, state, guard)],
         is_unfinished=any(each.startswith(guard) for each in state.guards),
@@ -225,16 +216,22 @@ def plan_reset(
         skipped=_find_skipped_offsets(moves, known, request, state),
         known=known,
         accepted=request.accepted,
-        table_records=[
-            *iter_stored_tables_records(
-                state.metadata, empties_tables=request.tables is TableResetMode.EMPTIED
-            )
-        ],
+        table_records=[*iter_stored_tables_records(state.metadata, empties_tables=is_emptied)],
         key_range_records=[*iter_implied_range_records(state.metadata)],
         first_id_records=[
             *iter_first_id_records(find_first_topic_ids(state.metadata), state.metadata)
         ],
     )
+
+
+def _check_named_topics(request: ResetRequest, state: StoppedAppState) -> None:
+    read = {partition.topic for partition in state.bounds}
+    unknown_topics = sorted((request.at_end - read) | {p.topic for p in request.offsets} - read)
+    if unknown_topics:
+        raise ConfigError(
+            f"The application does not read {', '.join(unknown_topics)}. Nothing was changed. Its "
+            f"input topics are: {', '.join(sorted(read)) or 'none yet'}."
+        )
 
 
 def _find_skipped_offsets(

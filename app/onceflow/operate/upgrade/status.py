@@ -406,8 +406,8 @@ def check_no_blockers(active: str, blockers: Iterable[Harm], accepted: Collectio
     """
     if text := "\n".join(list_refusals(blockers, accepted)):
         raise DataAtRisk(
-            f"{text}\nNothing was changed: {active} is still active. See 'onceflow docs "
-            "blue-green'."
+            f"{text}\nNothing was changed: {active} is still active. "
+            "See 'onceflow docs blue-green'."
         )
 
 

@@ -44,6 +44,7 @@ from onceflow.kafka.cluster_inspection import (
 from onceflow.localkafka.cluster_config import is_port_free
 from onceflow.operate.check import runner
 from onceflow.operate.check.broker_features import check_optional_broker_features
+from onceflow.operate.check.broker_settings import check_broker_settings, check_poll_interval
 from onceflow.operate.check.rules import (
     AppKafkaState,
     CheckFindingFactory,
@@ -52,9 +53,7 @@ from onceflow.operate.check.rules import (
     OverallCheckResult,
     check_api_versions,
     check_app_kafka_resources,
-    check_broker_settings,
     check_group_protocol,
-    check_poll_interval,
     check_replication,
     check_system_topic_replication,
     compute_overall_result,
