@@ -8,6 +8,7 @@ import re
 import traceback
 from functools import partial
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 
@@ -309,6 +310,38 @@ def a_subclass_that_is_imported_later_is_no_change(shop):
     assert plan(shop)["changes"] == []
 
 
+def a_rename_that_only_a_read_reveals_stops_every_run(shop):
+    def declare(app, *fields, is_declared=True):
+        account = msgspec.defstruct("Account", [(each, int, 0) for each in (*fields, "fees")])
+        default = account if is_declared else lambda: {fields[0]: 0, "fees": 0}
+        accounts = app.Table(
+            "accounts", default=default, value_type=account if is_declared else None
+        )
+        totals = topic(app, "totals")
+
+        @app.agent(topic(app, "payments"), name="payments")
+        async def book(stream):
+            async for card, cents in stream.items():
+                values = msgspec.to_builtins(accounts[card])
+                values[fields[0]] += cents
+                accounts[card] = account(**values) if is_declared else values
+                await totals.send(key=card, value=sum(values.values()))
+
+    shop.deploy(lambda app: declare(app, "cents", is_declared=False))
+    shop.work()
+    shop.deploy(lambda app: declare(app, "total"))
+    shop.simulation.is_expected_exit = lambda ended: ended.code == 2
+    shop.pay()
+    for _ in range(2):
+        worker = shop.start()
+        assert worker.process is None, shop.read("totals")[-1]
+        assert "the stored values have cents" in str(worker.exits[-1].error)
+    shop.deploy(lambda app: declare(app, "total", "cents"))
+    shop.start()
+    shop.wait(lambda: len(shop.read("totals")) == 24)
+    shop.expect_exact()
+
+
 def a_drain_ends_with_the_last_record(shop):
     shop.work()
     shop.pay()
@@ -347,6 +380,7 @@ SCENARIOS = {
         new_windows_do_not_inherit_a_watermark_in_another_time,
         a_declared_upgrade_is_told_what_to_rebuild,
         a_subclass_that_is_imported_later_is_no_change,
+        a_rename_that_only_a_read_reveals_stops_every_run,
         a_drain_ends_with_the_last_record,
         a_grown_input_gets_only_the_advice_to_rescale,
     )

@@ -553,8 +553,8 @@ class DiagnosticKind(StrEnum):
     FIELD_RENAMED = _row(
         "field_renamed",
         Severity.ERROR,
-        "Restore the name, make it an alias of the new field, or declare both fields and move the "
-        "value in the agent.",
+        "Go back to the previous code, make the former name an alias of the new field, or declare "
+        "both fields and move the value in the agent.",
     )
     """The class of a table's values has lost one field and gained another. If that is a rename, the
     new field would not get the stored value."""

@@ -209,12 +209,15 @@ class TableRecord(Struct, frozen=True, omit_defaults=True):
 
     Attributes:
         removed_ms: The Unix time at which a deployment abandoned the table; 0 while it is in use.
+        first_fields: The names of the fields that were declared first, if the table had entries
+            before. Only a read shows whether those entries have them.
     """
 
     name: str
     definition: TableDefinition
     usage: TableUsage
     removed_ms: int = 0
+    first_fields: tuple[str, ...] = ()
 
 
 class ProgramDefinition(Struct, frozen=True):

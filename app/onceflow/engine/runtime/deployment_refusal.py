@@ -81,7 +81,6 @@ async def refuse_harmful_deployment(components: EngineComponents) -> None:
         raise _build_error(
             harms, found.changes, plan, ignored, has_failed=found.situation.has_failed
         )
-    await _watch_undeclared_fields(components, review)
     await update_table_records(components, review, is_restart=parts == last_parts)
     if parts != last_parts:
         with suppress(StorageFailed):
@@ -150,15 +149,6 @@ async def _judge(
         suspects = [each for each in suspects if each in lasting or each in review.state_changes]
     harms = list_harmful_changes(suspects, ignored, has_peers=True, is_restart=is_restart)
     return _Verdict(harms, None if any(each in lasting for each in harms) else offsets)
-
-
-async def _watch_undeclared_fields(components: EngineComponents, review: DeploymentReview) -> None:
-    """Let the entries reveal a renamed field, where the stored definition lists no fields."""
-    stored = {e.changelog: e for e in review.running.tables.values() if e.changelog in review.known}
-    for table in components.state_registry.list_tables():
-        before = stored.get(str(table.changelog_topic_name))
-        if before and not before.fields and review.new.tables[table.name].fields:
-            table.unknown_fields.detects_renames = await review.has_records(before.changelog)
 
 
 def _get_kind(change: Change, ignored: Sequence[str]) -> DiagnosticKind:

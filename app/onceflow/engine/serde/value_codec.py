@@ -262,9 +262,10 @@ class ValueCodec:
     def _keep_unknown_fields(self, value: Any, row: bytes) -> Any:
         """Return a decoded model. Faust has made attributes of unknown fields, but drops those."""
         if value.__class__ is self._model and not self._model_names.issuperset(value.__dict__):
-            members = cast("dict[str, Any]", read_json(row)).items()
+            stored = cast("dict[str, Any]", read_json(row))
+            members = stored.items()
             if unknown := {name: each for name, each in members if name not in self._model_names}:
-                self.unknown_fields.on_restored(value, unknown, [])
+                self.unknown_fields.on_restored(value, unknown, [*self._model_names - {*stored}])
         return value
 
     def _decode_typed(self, row: bytes) -> Any:

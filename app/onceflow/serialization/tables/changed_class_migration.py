@@ -64,10 +64,14 @@ def keep_unknown_fields(
     """Return a restored object, after giving its ``unknown`` fields to the table's keeper."""
     names = [each for each in unknown if not each.startswith((ATTRIBUTE, EXTRA))]
     if names and value.__class__ is layout.cls and (keeper := current_keeper.get()) is not None:
-        fields = layout.fields.items()
-        missing = [name for name, each in fields if not stored.keys() & {name, *each.aliases}]
+        missing = list_missing_fields(layout, stored)
         keeper.on_restored(value, {name: stored[name] for name in names}, missing)
     return value
+
+
+def list_missing_fields(layout: InstanceStateAccessor, stored: dict[str, Any]) -> list[str]:
+    fields = layout.fields.items()
+    return [name for name, each in fields if not stored.keys() & {name, *each.aliases}]
 
 
 def _iter_extra_members(

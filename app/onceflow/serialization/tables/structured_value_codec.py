@@ -36,6 +36,7 @@ from onceflow.serialization.stored_value import (
     is_json_scalar,
     strip_write_time,
 )
+from onceflow.serialization.tables.changed_class_migration import list_missing_fields
 from onceflow.serialization.tables.json_type_patches import compute_json_patch
 from onceflow.serialization.tables.object_attribute_access import (
     declares_fields,
@@ -61,7 +62,11 @@ from onceflow.serialization.tables.unhinted_entries import (
     UnhintedEntryReader,
     attach_unknown_json_fields,
 )
-from onceflow.serialization.tables.unknown_fields import call_with_keeper
+from onceflow.serialization.tables.unknown_fields import (
+    UnknownFieldKeeper,
+    call_with_keeper,
+    current_keeper,
+)
 from onceflow.serialization.topics.json_codec import write_json, write_table_json
 from onceflow.serialization.topics.structured_type_codecs import get_model_reader
 
@@ -135,8 +140,20 @@ class TypedValueCodec:
         found = apply_stored_state_hint(row, BY_TYPE)
         if found is None:
             # This reader tries several classes, and keeps unknown fields as attributes.
-            return call_with_keeper(None, self._unhinted.decode, row)
+            value = call_with_keeper(None, self._unhinted.decode, row)
+            if (keeper := current_keeper.get()) is not None and keeper.first_fields:
+                self._check_not_renamed(keeper, value, row)
+            return value
         return restore_from_state(found[0], self.form)
+
+    def _check_not_renamed(self, keeper: UnknownFieldKeeper, value: object, row: bytes) -> None:
+        """Check an object that was stored as a dict, before its class was declared."""
+        form = self.form
+        if isinstance(form, ModelStateCodec) and value.__class__ is form.cls:
+            data: Any = read_json(row)
+            if data.__class__ is dict:
+                missing = list_missing_fields(form.layout, data)
+                keeper.check_not_renamed(form.find_unknown_keys(data), missing)
 
     def convert_to_declared_type(self, data: Any) -> Any:
         """Convert plain data to the declared type, or return it unchanged if it does not fit."""

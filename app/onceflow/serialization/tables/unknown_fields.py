@@ -40,8 +40,8 @@ class UnknownFieldKeeper:
         diagnostics: DiagnosticReporter,
         get_record: Callable[[], _RecordRef | None],
     ) -> None:
-        self.detects_renames = False
-        """Whether reads must reveal a renamed field, because the manifest lists no fields."""
+        self.first_fields = frozenset[str]()
+        """The fields whose renaming only a read can reveal; see `TableRecord.first_fields`."""
         self.has_found_any = False
         """Whether this process has ever decoded an unknown field of the table."""
         self._table = table
@@ -136,8 +136,13 @@ class UnknownFieldKeeper:
         if reader is None and not self._is_isolated:
             return
         self.by_id[id(value)] = _DecodedObject(value, unknown, reader)
-        if missing and self.detects_renames:
-            report_renamed_fields(self._diagnostics, self._table, unknown, missing)
+        self.check_not_renamed(unknown, missing)
+
+    def check_not_renamed(self, unknown: Collection[str], missing: Collection[str]) -> None:
+        """Report an entry that has another field instead of one of `first_fields`."""
+        added = [name for name in missing if name in self.first_fields]
+        if added and (removed := [name for name in unknown if name not in self.first_fields]):
+            report_renamed_fields(self._diagnostics, self._table, removed, added)
 
     def get_fields_to_write(self, value: object) -> Fields:
         found = self.by_id.get(id(value))
