@@ -279,6 +279,38 @@ def new_windows_do_not_inherit_a_watermark_in_another_time(shop):
     assert be_refused(shop)
 
 
+def joined(app, right="deposits", names=("payments", "deposits", "refunds"), **options):
+    tables = [app.Table(each, default=int) for each in names]
+    for name, table in zip(("payments", "deposits", "refunds"), tables, strict=True):
+        _add_up(app, name, table)
+
+    @app.agent(tables[0].join(tables[names.index(right)], name="both", **options), name="pairs")
+    async def read(stream):
+        async for _ in stream:
+            pass
+
+
+def _add_up(app, name, table):
+    @app.agent(topic(app, name), name=name)
+    async def book(stream):
+        async for card, cents in stream.items():
+            table[card] += cents
+
+
+def a_join_keeps_its_partners(shop):
+    shop.kafka.create_topic("refunds", 2)
+    shop.deploy(joined)
+    shop.start()
+    shop.pay()
+    shop.pay("deposits")
+    shop.stop()
+    shop.deploy(partial(joined, right="refunds"))
+    assert list_kinds(plan(shop, code=1)) == ["join_partner_changed"]
+    assert be_refused(shop)
+    shop.deploy(partial(joined, right="paid_in", names=("payments", "paid_in", "refunds")))
+    assert list_kinds(plan(shop, code=1)) == ["table_renamed"]
+
+
 def a_declared_upgrade_is_told_what_to_rebuild(shop):
     shop.work()
     shop.deploy(grouped, 2, upgrade_from="shop")
@@ -378,6 +410,7 @@ SCENARIOS = {
         a_manifest_of_an_earlier_release_still_gives_a_plan,
         another_event_time_is_refused_until_it_is_accepted,
         new_windows_do_not_inherit_a_watermark_in_another_time,
+        a_join_keeps_its_partners,
         a_declared_upgrade_is_told_what_to_rebuild,
         a_subclass_that_is_imported_later_is_no_change,
         a_rename_that_only_a_read_reveals_stops_every_run,

@@ -56,6 +56,40 @@ def renamed_table(shop):
     _reset_and_cut_over(shop, error, renamed, upgrade_from="shop", renamed="sums=balance")
 
 
+def _relayed(app, between="deposits", **time):
+    hours, relay = app.Table("hours", default=int).tumbling(3600, grace=60), topic(app, between)
+
+    @app.agent(app.topic("payments", key_type=str, value_serializer="json", **time), name="relay")
+    async def forward(stream):
+        async for card, cents in stream.items():
+            await relay.send(key=card, value=cents)
+
+    @app.agent(relay, name="hours")
+    async def book(stream):
+        async for card, cents in stream.items():
+            hours[card] += cents
+
+
+@follows("Before that, stop")
+def another_event_time_behind_an_intermediate_topic(shop):
+    shop.kafka.create_topic("retimed", 2)
+    shop.deploy(_relayed)
+    retimed, settings = partial(_relayed, time=abs, time_unit="s"), {"upgrade_from": "shop"}
+    _start_both(shop, retimed, rebuild=["hours"], **settings)
+    error = shop.run(CUTOVER, 4)
+    assert "The records in deposits" in error
+    shop.stop()
+    shop.follow(error, "--abandon")
+    shop.deploy(retimed)
+    shop.run("check MODULE:APP --no-probe", 1, on=shop.add_machine())
+    assert "The records in deposits" in shop.output
+    shop.deploy(partial(retimed, between="retimed"), 3, rebuild=["hours"], **settings)
+    shop.start(shop.add_machine(3))
+    shop.run(CUTOVER)
+    times = [dict(each.headers)["onceflow-event-time"] for each in shop.kafka.records("retimed")]
+    assert times == [b'["retimed",10000]'] * len(CARDS)
+
+
 def _regrouped(app, *, name, delay_s=0):
     balance, totals = app.Table("balance", default=int), topic(app, "totals")
 

@@ -11,12 +11,16 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 from onceflow.decisions.deployment.rules import Change, ChangeKind
 from onceflow.decisions.upgrade.standby_planning import UpgradeVersionPair
 from onceflow.decisions.upgrade.table_manifest import (
+    KAFKA_TIMESTAMP,
     TIMESTAMP_FIELD,
     EventTime,
     Locator,
+    Manifest,
     ProgramDefinition,
     Selection,
+    ShadowPlan,
     TableInputs,
+    TopicUse,
     resolve_source_table_name,
 )
 
@@ -24,6 +28,7 @@ CHANGES_OF_INPUTS: Final = (
     ChangeKind.EVENT_TIME_CHANGED,
     ChangeKind.SELECTION_CHANGED,
     ChangeKind.RECORD_ID_CHANGED,
+    ChangeKind.JOIN_PARTNER_CHANGED,
 )
 
 _ZONES_COMPARED_FROM: Final = datetime(2000, 1, 1, tzinfo=UTC)
@@ -42,7 +47,12 @@ def compare_inputs(table: str, old: TableInputs | None, new: TableInputs | None)
         _describe_selections(topic, was, now)
         for topic, was, now in _iter_changed(old.selections, new.selections, _select_alike)
     ]
-    details = ", ".join(times), ", ".join(selections), _compare_ids(old, new)
+    details = (
+        ", ".join(times),
+        ", ".join(selections),
+        _compare_ids(old, new),
+        _compare_partners(old, new),
+    )
     return [Change(kind, table, e) for kind, e in zip(CHANGES_OF_INPUTS, details, strict=True) if e]
 
 
@@ -83,6 +93,9 @@ def describe_refused_inputs(
 def with_other_inputs(pairing: UpgradeVersionPair) -> UpgradeVersionPair:
     """Keep a blue/green upgrade from carrying the tables whose input is read differently."""
     standby, active, program = pairing.standby, pairing.active, pairing.newer.program
+    newer_names = pairing.names
+    if not pairing.is_rollback:
+        newer_names = {old: new for new, old in pairing.names.items()}
     found: dict[str, str] = {}
     retimed: dict[str, tuple[str, ...]] = {}
     for name, table in standby.tables.items():
@@ -96,6 +109,7 @@ def with_other_inputs(pairing: UpgradeVersionPair) -> UpgradeVersionPair:
         owner = table.owner or name
         if pairing.is_rollback:  # The newer version has accepted the change in its own terms.
             owner, old, new = active.tables[source].owner or source, new, old
+        old = old and old.with_table_names(newer_names)
         found[name] = describe_refused_inputs(owner, old, new, program.ignored)
         if found[name] and old and new:
             retimed[name] = (*retimed.get(name, ()), *_list_retimed_topics(old, new))
@@ -107,8 +121,39 @@ def with_other_inputs(pairing: UpgradeVersionPair) -> UpgradeVersionPair:
     return pairing._replace(other_inputs=found, retimed=retimed)
 
 
+def list_topics_in_former_time(plan: ShadowPlan, standby: Manifest) -> list[str]:
+    """Return the user's intermediate topics from which a table would get its former event time.
+
+    A standby reads what the active version has sent there, with the timestamps of that version.
+    """
+    topics, found = standby.program.topics if standby.program else {}, set[str]()
+    for name, table in plan.computed.items():
+        times = (standby.get_table_inputs(name) or TableInputs()).times
+        found |= {
+            topic
+            for topic in table.inputs
+            if topics.get(topic) is TopicUse.INTERNAL
+            and KAFKA_TIMESTAMP in times.get(topic, {}).values()
+            and {*table.retimed} - {topic, ""}
+        }
+    return sorted(found)
+
+
+def describe_topics_in_former_time(topics: Collection[str]) -> str:
+    return (
+        f"The records in {', '.join(topics)} have the event time of the running version, so "
+        "tables that are computed from them would mix both times. Give each of these topics a new "
+        "name in the new code, which then fills it from the input."
+    )
+
+
 def _list_retimed_topics(old: TableInputs, new: TableInputs) -> tuple[str, ...]:
     return tuple(topic for topic, _, _ in _iter_changed(old.times, new.times, _are_times_equal))
+
+
+def _compare_partners(old: TableInputs, new: TableInputs) -> str:
+    was, now = (" with ".join(each.partners) for each in (old, new))
+    return f"it joins {now} instead of {was}" if was and now and was != now else ""
 
 
 def _compare_ids(old: TableInputs, new: TableInputs) -> str:

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field, replace
 from enum import StrEnum, auto
 from typing import Final
 
+from onceflow.decisions.deployment.input_changes import describe_topics_in_former_time
 from onceflow.decisions.deployment.rules import Change, ChangeKind, Method
 
 _ADDITIONS: Final = frozenset({ChangeKind.SINK_COLUMN_ADDED})
@@ -123,6 +124,7 @@ class Situation:
             upgrade.
         is_upgrade: Whether the new code already declares such an upgrade.
         prefix: What precedes each command, so that it acts on a copy (``--into``).
+        former_time_topics: The intermediate topics that keep a rebuild from changing event time.
     """
 
     app_path: str
@@ -137,6 +139,7 @@ class Situation:
     is_refused: bool = False
     is_killed: bool = False
     has_failed: bool = False
+    former_time_topics: Sequence[str] = ()
 
     def build_command(self, name: str, *arguments: str) -> list[str]:
         return [*self.prefix, "onceflow", *name.split(), self.app_path, *arguments, *self.options]
@@ -352,6 +355,8 @@ def _iter_upgrade_steps(changes: Sequence[Change], situation: Situation) -> Iter
     if situation.upgrade:
         text = "Make the new code the next version of a blue/green upgrade."
         yield _build_edit_step(text, situation.upgrade)
+    if situation.former_time_topics:
+        yield Step(Action.EDIT_CODE, describe_topics_in_former_time(situation.former_time_topics))
     start = situation.build_command("worker")
     replaced = sorted({each.subject for each in changes if each.kind in _REPLACEMENTS})
     for sink in replaced:

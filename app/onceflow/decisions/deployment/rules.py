@@ -77,6 +77,7 @@ class ChangeKind(StrEnum):
     EVENT_TIME_CHANGED = auto()
     SELECTION_CHANGED = auto()
     RECORD_ID_CHANGED = auto()
+    JOIN_PARTNER_CHANGED = auto()
     KEY_INDEX_ADDED = auto()
 
 
@@ -342,6 +343,13 @@ RULES: Final[Mapping[ChangeKind, Rule]] = {
         "Change the key or the scope of a deduplicate(), or the field that a join's by= returns",
         "The stored ids would no longer match: duplicates of earlier records would pass, and "
         "stored rows would keep their former partners.",
+        _UNSAFE,
+    ),
+    ChangeKind.JOIN_PARTNER_CHANGED: Rule(
+        Method.REBUILD,
+        "Join other tables, or swap their sides, under the same name",
+        "The results of the former tables would not be corrected, and later changes could be "
+        "missed. A join with a new name emits all its results.",
         _UNSAFE,
     ),
     ChangeKind.KEY_INDEX_ADDED: Rule(

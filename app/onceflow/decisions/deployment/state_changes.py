@@ -56,6 +56,8 @@ def compare_state(
     removed = [e for key, e in before.items() if key not in now and _is_gone(e, new_owners)]
     added = [e for key, e in now.items() if key not in before and _is_gone(e, old_owners)]
     renamed = _guess_renames(removed, added)
+    names = {old.name: now[key].name for key, old in before.items() if key in now}
+    names |= {name: new.name for name, new in renamed.items()}
     for old in removed:
         topic, traits = old.definition.changelog, (old.owner, old.definition.traits.get("kind", ""))
         if (new := renamed.get(old.owner)) is None:
@@ -63,16 +65,21 @@ def compare_state(
                 ChangeKind.TABLE_REMOVED, old.owner, "the new code lacks it", topic, traits
             )
         else:
-            yield _describe_rename(old, new, topic, traits)
+            yield _describe_rename(_rename_partners(old, names), new, topic, traits)
     for name in sorted({each.owner for each in added} - {e.name for e in renamed.values()}):
         yield Change(ChangeKind.TABLE_ADDED, name, "it is new")
     for key, old in before.items():
         if (table := now.get(key)) is not None:
-            for each in _compare_table(old, table):
+            for each in _compare_table(_rename_partners(old, names), table):
                 yield each._replace(topic=old.definition.changelog)
             if _has_key_index(table, now) and not _has_key_index(old, before):
                 topic = old.definition.changelog
                 yield Change(ChangeKind.KEY_INDEX_ADDED, table.name, "its key index is new", topic)
+
+
+def _rename_partners(table: TableVersion, names: Mapping[str, str]) -> TableVersion:
+    inputs = table.usage.fed_with and table.usage.fed_with.with_table_names(names)
+    return table._replace(usage=replace(table.usage, fed_with=inputs))
 
 
 def compare_redeclared(

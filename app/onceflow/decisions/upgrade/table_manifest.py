@@ -25,6 +25,7 @@ from enum import StrEnum
 from typing import Final, NamedTuple
 
 from msgspec import Struct, field
+from msgspec.structs import replace
 
 from onceflow.decisions.dataflow import Edge, EdgeOrigin
 from onceflow.ids import Offset
@@ -141,6 +142,9 @@ class EventTime(Struct, frozen=True, omit_defaults=True):
         return " in ".join(filter(None, [str(self.source), self.unit, self.zone]))
 
 
+KAFKA_TIMESTAMP: Final = EventTime(Locator("the Kafka timestamp"))
+
+
 class Selection(Struct, frozen=True):
     """The checksums of a ``select=`` function's code, and of the constants that it has bound."""
 
@@ -159,12 +163,17 @@ class TableInputs(Struct, frozen=True, omit_defaults=True):
         selections: The ``select=`` of each agent whose records update the table, by topic.
         id: The key of a ``deduplicate()``, or the ``by=`` function of a join.
         id_scope: The ``scope=`` of a ``deduplicate()``.
+        partners: The left and the right table of a table join.
     """
 
     times: dict[str, dict[str, EventTime]] = field(default_factory=dict)
     selections: dict[str, dict[str, Selection | None]] = field(default_factory=dict)
     id: Locator | None = None
     id_scope: str = ""
+    partners: tuple[str, ...] = ()
+
+    def with_table_names(self, names: Mapping[str, str]) -> TableInputs:
+        return replace(self, partners=tuple(names.get(each, each) for each in self.partners))
 
 
 FUNCTION: Final = "function "

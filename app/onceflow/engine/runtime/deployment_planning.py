@@ -9,7 +9,10 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from msgspec import structs
 
-from onceflow.decisions.deployment.input_changes import with_other_inputs
+from onceflow.decisions.deployment.input_changes import (
+    list_topics_in_former_time,
+    with_other_inputs,
+)
 from onceflow.decisions.deployment.plan import (
     Situation,
     choose_method,
@@ -103,7 +106,9 @@ async def assess_deployment(
     pairs = ",".join(f"{new}={old}" for new, old in renamed.items() if new != old)
     if pairs or settings.renamed:
         upgrade["renamed"] = pairs or None
-    return Assessment(changes, replace(situation, upgrade=upgrade), standby)
+    topics = list_topics_in_former_time(standby, review.new)
+    situation = replace(situation, upgrade=upgrade, former_time_topics=topics)
+    return Assessment(changes, situation, standby)
 
 
 async def _compare_partition_counts(
@@ -139,9 +144,10 @@ def plan_rebuild(
     new = structs.replace(review.new, carries_state=True, rebuild=listed)
     pairing = UpgradeVersionPair(new, review.running, match_names(runtime, review, renamed), False)
     inputs = frozenset(name for name, use in topics.items() if use is TopicUse.INPUT)
-    shared = inputs.intersection(review.before.topics)
+    own = {*review.running.repartition_topics, *runtime.context.topology.repartition_topics}
+    shared = frozenset(topics.keys() & review.before.topics.keys() - own)
     processors = build_dataflow_processors(runtime.context, runtime.state_registry, runtime.graph)
-    internal = frozenset(topics) - inputs
+    internal = frozenset(topics) - inputs - shared
     flow = ShadowDataflow(processors, shared, internal, inputs - shared, frozenset())
     edges = runtime.graph.map_edges_to_origins().keys()
     while True:

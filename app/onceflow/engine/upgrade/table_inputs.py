@@ -12,7 +12,13 @@ from onceflow.columns.aggregate_spec import RECORD_TIMESTAMP
 from onceflow.decisions.dataflow import AGENT, CALLBACK, Access, Edge, find_transitive_closure
 from onceflow.decisions.deployment.input_changes import are_zones_equal
 from onceflow.decisions.order.order_plan import RecordOrder
-from onceflow.decisions.upgrade.table_manifest import EventTime, Locator, Selection, TableInputs
+from onceflow.decisions.upgrade.table_manifest import (
+    KAFKA_TIMESTAMP,
+    EventTime,
+    Locator,
+    Selection,
+    TableInputs,
+)
 from onceflow.engine.context.component_registry import get_component_registry
 from onceflow.engine.execution.timestamp_extraction import SharedTopicExtractor
 from onceflow.engine.intake.topic_registry import TopicRegistry
@@ -27,7 +33,6 @@ if TYPE_CHECKING:
     from onceflow.engine.tables.windowed_aggregate import WindowedAggregate
     from onceflow.engine.topology.dataflow_graph import DataflowGraph
 
-_KAFKA_TIMESTAMP: Final = EventTime(Locator("the Kafka timestamp"))
 _WALL_CLOCK: Final = EventTime(Locator("the wall clock"))
 
 
@@ -35,7 +40,7 @@ def map_event_times(app: Any, topic: str) -> dict[str, EventTime]:
     """Return the event time of each event type of a topic. Without ``select=``, its key is ""."""
     extractor = get_component_registry(app)[TopicRegistry].time_extractors.get(topic)
     if extractor is None:
-        return {"": _KAFKA_TIMESTAMP}
+        return {"": KAFKA_TIMESTAMP}
     is_shared = isinstance(extractor, SharedTopicExtractor)
     found: dict[str, EventTime] = {}
     for selection, each in extractor.by_selection.items() if is_shared else [(None, extractor)]:
@@ -129,7 +134,13 @@ class TableInputsDescriber:
             self._map_selections(writers),
             record_id and record_id[0],
             record_id[1] if record_id else "",
+            self._find_partners(table.name),
         )
+
+    def _find_partners(self, table: str) -> tuple[str, ...]:
+        joins = [each for each in self._topology.joins if each.name == table]
+        sides = [nodes for each in joins for nodes in (each.left, each.right)]
+        return tuple(name for nodes in sides for name in _select_names("table", nodes))
 
     def describe_stream_times(self) -> dict[str, dict[str, EventTime]]:
         """Return the value of `ProgramDefinition.stream_times`."""

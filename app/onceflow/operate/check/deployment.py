@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
+from onceflow.decisions.deployment.input_changes import list_topics_in_former_time
 from onceflow.decisions.deployment.plan import (
     DeploymentPlan,
     Situation,
@@ -161,7 +162,8 @@ async def _plan_declared_upgrade(
     guessed |= {new: old for new, old in moved.items() if new not in renamed}
     if guessed:
         upgrade["renamed"] = ",".join(f"{new}={old}" for new, old in (renamed | guessed).items())
-    situation = replace(situation, upgrade=upgrade, is_upgrade=True)
+    topics = list_topics_in_former_time(standby, review.new)
+    situation = replace(situation, upgrade=upgrade, is_upgrade=True, former_time_topics=topics)
     return plan_deployment(
         [*changes, *altered], situation, [_CODE_IS_UNKNOWN, *_iter_unknown_of_rebuild(standby)]
     )

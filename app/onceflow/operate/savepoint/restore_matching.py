@@ -225,7 +225,7 @@ def _check_inputs(plan: RestorePlan, name: str, owner: str, program: ProgramDefi
     if (saved := table.fed_with) is None:
         return
     saved = structs.replace(
-        saved,
+        saved.with_table_names(plan.tables),
         times={plan.topics.get(topic, topic): each for topic, each in saved.times.items()},
         selections={plan.topics.get(topic, topic): e for topic, e in saved.selections.items()},
     )

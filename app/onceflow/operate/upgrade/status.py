@@ -19,6 +19,10 @@ from onceflow.decisions.dataflow import (
     EdgeOrigin,
     describe_processor,
 )
+from onceflow.decisions.deployment.input_changes import (
+    describe_topics_in_former_time,
+    list_topics_in_former_time,
+)
 from onceflow.decisions.harms import Harm, HarmName, list_refusals
 from onceflow.decisions.upgrade.cutover import WindowClosingProgress, window_overlap_ms
 from onceflow.decisions.upgrade.table_manifest import Manifest, ShadowPlan, TableTreatment
@@ -207,13 +211,7 @@ def find_static_cutover_blockers(progress: Progress) -> Iterator[Harm]:
             f"and run 'onceflow reset MODULE:APP --execute' for {standby}. Otherwise carry the "
             "table over.",
         )
-    if progress.cut_sessions:
-        yield Harm(
-            HarmName.UNMATCHED_WINDOWS,
-            f"The session windows of {', '.join(progress.cut_sessions)} close earlier in {standby} "
-            f"than in {active}. Sessions that are still open in {active} and already closed in "
-            f"{standby} would be lost. Use the same gap and grace in both versions.",
-        )
+    yield from _iter_unmatched_windows(progress)
     names, manifest = (
         map_renamed_tables_and_agents(progress.active.begun, standby, progress.standby.begun),
         progress.standby.manifest,
@@ -226,6 +224,27 @@ def find_static_cutover_blockers(progress: Progress) -> Iterator[Harm]:
             f"These agents are paused in {active}, and would run in {standby}: "
             f"{', '.join(paused)}. Resume them with 'onceflow agent resume MODULE:APP AGENT' in "
             f"{active}.",
+        )
+
+
+def _iter_unmatched_windows(progress: Progress) -> Iterator[Harm]:
+    active, standby = progress.active.name, progress.standby.name
+    plan, manifest = progress.standby.plan or ShadowPlan(), progress.standby.manifest or Manifest()
+    if topics := list_topics_in_former_time(plan, manifest):
+        advice = (
+            f"Before that, stop {standby}, and run 'onceflow upgrade finish MODULE:APP --abandon "
+            "--execute' with its code. Then use the next version number."
+        )
+        if plan.period:
+            advice = "Deploy that code as a new version."
+        text = f"{describe_topics_in_former_time(topics)} {advice}"
+        yield Harm(HarmName.UNMATCHED_WINDOWS, text)
+    if progress.cut_sessions:
+        yield Harm(
+            HarmName.UNMATCHED_WINDOWS,
+            f"The session windows of {', '.join(progress.cut_sessions)} close earlier in {standby} "
+            f"than in {active}. Sessions that are still open in {active} and already closed in "
+            f"{standby} would be lost. Use the same gap and grace in both versions.",
         )
 
 
