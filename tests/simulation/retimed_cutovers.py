@@ -68,7 +68,7 @@ PROGRAMS = {
 }
 
 
-def _cut_over(program, shift_s, is_refused, shop):
+def cut_over(program, shift_s, is_refused, shop):
     """The old version's times are ``shift_s`` too early."""
 
     def pay():
@@ -104,10 +104,9 @@ def _cut_over(program, shift_s, is_refused, shop):
 
 
 SCENARIOS = {
-    f"{program}-{shift_s}": partial(_cut_over, program, shift_s, is_refused)
+    f"{program}-{shift_s}": partial(cut_over, program, shift_s, is_refused)
     for program, shift_s, is_refused in (
         ("tumbling", 7200, False),
-        ("tumbling", 7200 + SIZE_S // 2, True),
         ("aggregate", SIZE_S // 2, True),
         ("session", 7, False),
         ("outer_join", 7, False),

@@ -162,6 +162,33 @@ def restore_of_tables_that_do_not_fit(shop):
     shop.work()
 
 
+def _has_key(key, _headers):
+    return bool(key)
+
+
+def _select_payments(app, table):
+    balance, totals = app.Table(table, default=int), topic(app, "totals")
+    payments = app.topic("payments", key_type=str, value_serializer="json", select=_has_key)
+
+    @app.agent(payments, name="payments")
+    async def book(stream):
+        async for card, cents in stream.items():
+            balance[card] += cents
+            await totals.send(key=card, value=balance[card])
+
+
+@follows("declare its input as it was")
+def restore_of_a_table_with_another_selection(shop):
+    shop.work()
+    command = save(shop)
+    shop.deploy(partial(_select_payments, table="balance"))
+    assert "--drop balance" in refuse(shop, command)
+    shop.deploy(partial(_select_payments, table="cents"))
+    shop.run(f"{command} --drop balance")
+    shop.expected = Counter()
+    shop.work()
+
+
 @follows("which the application does not")
 def restore_of_a_renamed_repartition_under_another_id(shop):
     shop.deploy(relay)

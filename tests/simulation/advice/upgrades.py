@@ -11,6 +11,7 @@ from confluent_kafka import Consumer
 from onceflow.environment import env
 from onceflow.operate.upgrade import cutover, finish
 from onceflow.simulation.sinks import SimulatedDatabase
+from simulation import retimed_cutovers
 from simulation.advice.imports import JAVA, OPENING, export
 from simulation.advice.refusals import CORRECT, RESET
 from simulation.advice.shop import CARDS, CONFIG, balances, fail, follows, get_record_key, topic
@@ -476,3 +477,8 @@ def finish_with_undelivered_rows(shop):
     shop.stop()
     shop.run(FINISH, on=new)
     expect_rows(shop, database)
+
+
+@follows("its open windows differ between the versions")
+def cutover_to_times_that_move_by_half_a_window(shop):
+    retimed_cutovers.cut_over("tumbling", 7200 + retimed_cutovers.SIZE_S // 2, True, shop)

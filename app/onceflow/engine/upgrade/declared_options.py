@@ -24,6 +24,7 @@ from onceflow.engine.topology.expected_edges import is_onceflow_function
 from onceflow.engine.topology.function_description import compute_fingerprint, describe_locator
 from onceflow.engine.upgrade.manifest import get_json_type_name
 from onceflow.engine.upgrade.table_inputs import find_window_time_source, map_event_times
+from onceflow.public_names import get_public_name
 
 if TYPE_CHECKING:
     from onceflow.engine.context.worker_context import WorkerContext
@@ -89,9 +90,9 @@ def _format(value: object) -> str:
 def _format_object(value: object) -> str:
     """Name a built-in, or fingerprint a function. The user's classes may be renamed freely."""
     if isinstance(value, type):
-        return value.__name__ if value.__module__ == "builtins" else "a class"
+        return get_public_name(value) if value.__module__ == "builtins" else "a class"
     if not callable(value):
-        return type(value).__name__
+        return get_public_name(type(value))
     is_built_in = type(value) is type(len)
     return value.__name__ if is_built_in else FUNCTION + compute_fingerprint(value)
 
