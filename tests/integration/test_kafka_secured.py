@@ -565,7 +565,7 @@ def test_the_printed_acls_suffice_for_every_start_and_every_command(
         ("state", "get", "APP", "totals", "a"),
         ("state", "scan", "APP", "totals"),
         ("dlq", "show", "APP", "0:0"),
-        ("dlq", "replay", "APP", "0:0", "--execute"),
+        ("dlq", "replay", "APP", "0:0", "--execute", "--accept", "superseded"),
         ("dlq", "list", "APP"),
         ("lag", "APP"),
         ("lag", "--app", busy.app_id, "--broker", place[1]),

@@ -144,7 +144,10 @@ async def test_a_new_table_includes_records_consumed_before_it_was_declared(tmp_
 
 
 @pytest.mark.parametrize("history", [None, 3600])
-async def test_a_table_catches_up_on_changes_from_while_it_was_not_declared(tmp_path, history):
+async def test_a_table_catches_up_on_changes_from_while_it_was_not_declared(
+    tmp_path, history, monkeypatch
+):
+    monkeypatch.setenv("ONCEFLOW_IGNORE_DIAGNOSTICS", "state_abandoned:prices")
     log, written = None, []
     options = {} if history is None else {"history": history}
     for at, table in enumerate(["prices", None, None, "prices", "prices"]):
