@@ -85,6 +85,59 @@ def every_start_is_refused_until_the_loss_is_accepted(shop):
     shop.work()
 
 
+def deploy_with_the_default_count(shop, declare):
+    """Deploy without ``topic_partitions``, whose default is not the count of the inputs."""
+    shop.deploy(declare, topic_partitions=None)
+
+
+def a_refusal_has_the_plan_of_the_check(shop):
+    def declare(app, table="balance", **times):
+        balance = app.Table(table, default=int)
+        windows = app.Table("windows", default=int).tumbling(60, grace=60)
+
+        @app.agent(app.topic("orders", key_type=str, time="at", **times), name="book")
+        async def book(stream):
+            async for card, order in stream.items():
+                balance[card] += order["cents"]
+                windows[card] += order["cents"]
+
+    def list_steps(text):
+        steps = re.findall(r"^ +(?:\d+\.|\$) .*", text, re.MULTILINE)
+        return [re.sub(r" savepoints/\S+", "", each) for each in steps]
+
+    shop.kafka.create_topic("orders", 2)
+    shop.kafka.append("orders", b"card0", b'{"at": "2020-01-01T00:00:00Z", "cents": 1}')
+    deploy_with_the_default_count(shop, declare)
+    shop.stop(shop.start())
+    for change, advice in (
+        ({"table": "total"}, "renamed='total=balance'"),
+        ({"time_zone": "America/New_York"}, "rebuild=['windows']"),
+    ):
+        deploy_with_the_default_count(shop, partial(declare, **change))
+        be_refused(shop)
+        error = str(shop.worker.exits[-1].error)
+        shop.run("check MODULE:APP --no-probe", 1)
+        assert list_steps(error) == list_steps(shop.output), (error, shop.output)
+        assert advice in error, error
+
+
+def a_new_input_is_judged_by_the_count_that_it_will_get(shop):
+    def declare(app):
+        balances(app)
+        refunded = app.Table("refunded", default=int, partitions=2)
+
+        @app.agent(topic(app, "refunds"), name="refund")
+        async def refund(stream):
+            async for card, cents in stream.items():
+                refunded[card] += cents
+
+    deploy_with_the_default_count(shop, balances)
+    shop.start()
+    deploy_with_the_default_count(shop, declare)
+    assert plan(shop, code=1)["method"] == "stop_and_start"
+    assert be_refused(shop, shop.add_machine()) == []
+
+
 def an_entry_accepts_no_later_change(shop):
     shop.work()
     shop.deploy(grouped)
@@ -398,6 +451,8 @@ SCENARIOS = {
     for each in (
         the_check_fails_if_a_worker_would_be_refused,
         every_start_is_refused_until_the_loss_is_accepted,
+        a_refusal_has_the_plan_of_the_check,
+        a_new_input_is_judged_by_the_count_that_it_will_get,
         an_entry_accepts_no_later_change,
         an_added_input_is_refused_only_beside_old_workers,
         an_old_worker_restarts_in_a_rollout_but_a_rollback_is_refused,

@@ -96,7 +96,7 @@ class Shop:
     def make_app(self, version, **more):
         declare, settings = self._programs[version]
         settings = {"broker": f"onceflow://{CONFIG.bootstrap_servers}", **settings, **more}
-        app = onceflow.App("shop", version=version, topic_partitions=2, **settings)
+        app = onceflow.App("shop", version=version, **{"topic_partitions": 2, **settings})
         declare(app)
         return app
 

@@ -56,7 +56,7 @@ class _Verdict(NamedTuple):
 
 async def report_harmful_changes(components: EngineComponents) -> None:
     """Report what a worker that started now would refuse. Read the offset backup first."""
-    verdict = await _judge(components, _create_review(components), None, is_restart=False)
+    verdict = await _judge(components, await _create_review(components), None, is_restart=False)
     for each in verdict.harms:
         _report(
             components.context.diagnostics, each, components.context.settings.ignore_diagnostics
@@ -65,7 +65,7 @@ async def report_harmful_changes(components: EngineComponents) -> None:
 
 async def refuse_harmful_deployment(components: EngineComponents) -> None:
     """Raise `ConfigError` if this worker must not start. Read the offset backup first."""
-    context, review = components.context, _create_review(components)
+    context, review = components.context, await _create_review(components)
     path = components.stores.directory / "parts" / (context.settings.worker_id or "worker")
     changelogs = [each.changelog for each in review.new.tables.values()]
     parts, last_parts = "\n".join(sorted([*changelogs, *review.program.sinks])).encode(), None
@@ -87,8 +87,8 @@ async def refuse_harmful_deployment(components: EngineComponents) -> None:
             replace_file(path, parts)
 
 
-def _create_review(components: EngineComponents) -> DeploymentReview:
-    return DeploymentReview(components, components.offset_backup.store.snapshot)
+async def _create_review(components: EngineComponents) -> DeploymentReview:
+    return await DeploymentReview.create(components, components.offset_backup.store.snapshot)
 
 
 async def _judge_start(
@@ -114,7 +114,7 @@ async def _judge_start(
         first_offsets = first_offsets or offsets
         is_certain = not offsets or offsets != first_offsets or env.monotonic() > until_s
         if (metadata := await backup.read_stable_metadata()).get(kinds.MANIFEST) != review.stored:
-            review, first_offsets = DeploymentReview(components, metadata), None
+            review, first_offsets = await DeploymentReview.create(components, metadata), None
         elif is_certain or context.is_stopping:
             return review, harms
 

@@ -49,6 +49,7 @@ from onceflow.engine.metadata.upgrade_records import (
     find_manifest,
     infer_manifest,
 )
+from onceflow.engine.runtime.partition_count_planning import look_up_and_plan_partition_counts
 from onceflow.engine.runtime.topology_description import (
     may_be_internal_topic,
     select_written_topics,
@@ -101,6 +102,15 @@ class DeploymentReview:
             self.running = replace(self.running, tables=tables, program=stored.program or program)
         self.records = metadata.scan(kinds.TABLE_RECORD)
         self.running = self._apply_records(self.running)
+
+    @classmethod
+    async def create(
+        cls, components: EngineComponents, metadata: MetadataRecords, app_id: str = ""
+    ) -> DeploymentReview:
+        """Return a review in which new topics have the partition counts that they will get."""
+        with suppress(ConfigError):  # The checks of the topics report a denied one.
+            await look_up_and_plan_partition_counts(components)
+        return cls(components, metadata, app_id)
 
     def _apply_records(self, manifest: Manifest) -> Manifest:
         """Undo what the claim of an old worker has done to the tables during a rolling restart."""

@@ -40,6 +40,7 @@ from onceflow.engine.runtime.key_order_rollout import (
     wait_for_key_order_rollout,
 )
 from onceflow.engine.runtime.lifespan import LifespanRunner
+from onceflow.engine.runtime.partition_count_planning import look_up_and_plan_partition_counts
 from onceflow.engine.runtime.program_checks import (
     check_declarations,
     check_partition_counts,
@@ -63,7 +64,6 @@ from onceflow.engine.runtime.wait_chain import LongWaitReporter
 from onceflow.engine.stores.table_lookup import LookupClient
 from onceflow.engine.stores.topic_materialization import make_agent_wait_for_tables
 from onceflow.engine.topology.agent_inspection import get_topic_names
-from onceflow.engine.topology.copartitioned_topics import list_group_by_peers
 from onceflow.engine.watermarks.watermark_status import iter_watermark_statuses
 from onceflow.environment import env
 from onceflow.errors import ApplicationEnded, ConfigError, DataAtRisk, OnceflowError
@@ -269,20 +269,13 @@ class EngineRuntime(EngineComponents):
         """Compare the program with its topics and its stored state."""
         await self.rejected_start.release_unused_topics(self.growth)
         await self.growth.check_declared_inputs()
-        await self._align_group_by_topics()
+        await look_up_and_plan_partition_counts(self)  # Starting agents create repartition topics.
         retry = self.clients.retry_transient_errors
         await retry(lambda: check_pending_records(self))
         await retry(lambda: refuse_harmful_deployment(self))
         check_standby_copy(self)
         await retry(lambda: report_topic_advice(self))
         self.context.diagnostics.raise_if_refused()
-
-    async def _align_group_by_topics(self) -> None:
-        """Choose the counts of new repartition topics, before starting agents create them."""
-        peers = list_group_by_peers(self.app, self.graph, self.state_registry.list_state_sources())
-        if names := [name for each in peers for name in each]:
-            await self.topic_creator.predict_partition_counts(names)
-            self.topic_creator.align_partition_counts(peers)
 
     async def _open_sinks(self) -> None:
         self._subscribe_to_role_changes()

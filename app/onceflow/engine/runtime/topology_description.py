@@ -31,12 +31,12 @@ from onceflow.engine.commit.replay_checkpointer import plan_checkpoint_topic
 from onceflow.engine.event_time.ttl_cutoff import get_ttl_ms
 from onceflow.engine.metadata import kinds
 from onceflow.engine.metadata.store import NO_METADATA, MetadataRecords
+from onceflow.engine.runtime.partition_count_planning import plan_partition_counts
 from onceflow.engine.runtime.unread_records import count_unread_records
 from onceflow.engine.stores.table_base import StoredTable
 from onceflow.engine.tables.versioned_table import VersionedTable
 from onceflow.engine.tables.windowed_aggregate import WindowedAggregate
 from onceflow.engine.topology.code_hints import may_call
-from onceflow.engine.topology.copartitioned_topics import list_group_by_peers
 from onceflow.engine.topology.expected_edges import is_onceflow_function
 from onceflow.ids import LEADER_SUFFIX, PENDING_AGENT_SUFFIX
 from onceflow.kafka.committed_offsets import OffsetReadConsistency
@@ -361,10 +361,7 @@ class _TopologyBuilder:
         self._sinks: dict[str, SinkNode] = {}
 
     def build(self) -> Topology:
-        peers = list_group_by_peers(self._app, self._runtime.graph, self._sources)
-        self._runtime.topic_creator.align_partition_counts(peers)
-        sources = self._runtime.graph.guess_table_input_topics()
-        self._runtime.topic_creator.infer_partition_counts(self._sources, sources)
+        plan_partition_counts(self._runtime)
         for edge, origin in self._runtime.graph.map_edges_to_origins().items():
             if not edge.processor.startswith(STREAM):
                 self._add_edge(edge, origin)

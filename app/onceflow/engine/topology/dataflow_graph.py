@@ -233,12 +233,12 @@ class DataflowGraph:
         def get_direct_inputs(agent: str) -> list[str]:
             return get_destinations(self._agents[agent.removeprefix(AGENT)])
 
-        found, flow = self.map_tables_to_input_topics(), self.flow
-        users = {
-            CALLBACK + each.name: flow.get_processors(Access.USES, each.name)
-            for each in self._state.list_state_sources()
-        }
-        for name in sorted({each.removeprefix(CALLBACK) for each in users} - found.keys()):
+        found, users = self.map_tables_to_input_topics(), dict[str, set[str]]()
+        others = {str(each.name) for each in self._state.list_state_sources()} - found.keys()
+        for processor, access, target in self.preview_edges() if others else ():
+            if access in (Access.USES, Access.WRITES):
+                users.setdefault(CALLBACK + target, set()).add(processor)
+        for name in sorted(others):
             processors = find_transitive_closure({CALLBACK + name}, users)
             agents = [each for each in processors if each.startswith(AGENT)]
             topics = set[str]().union(*map(get_direct_inputs, agents))

@@ -107,7 +107,7 @@ async def _build_plan(runtime: EngineComponents, request: PlanRequest) -> Deploy
     situation = create_situation(runtime, request.app_path, request.options)
     suffix = add_name_suffix("")
     metadata = await _read_metadata(runtime, runtime.offset_backup)
-    review = DeploymentReview(runtime, metadata)
+    review = await DeploymentReview.create(runtime, metadata)
     altered = request.sink_changes or ()
     if not review.known and settings.predecessor:
         return await _plan_declared_upgrade(runtime, situation, altered)
@@ -143,7 +143,8 @@ async def _plan_declared_upgrade(
     """Plan the first start of code that names its predecessor in a blue/green upgrade."""
     settings = runtime.context.settings
     backup = OffsetBackup(settings.predecessor, runtime.clients, runtime.topic_creator)
-    review = DeploymentReview(runtime, await _read_metadata(runtime, backup), settings.predecessor)
+    metadata = await _read_metadata(runtime, backup)
+    review = await DeploymentReview.create(runtime, metadata, settings.predecessor)
     pairs = [each.split("=") for each in (settings.renamed or "").split(",") if each]
     renamed = {new.strip(): old.strip() for new, old in pairs}
     names, (old, new) = match_names(runtime, review, renamed), review.list_tables()
