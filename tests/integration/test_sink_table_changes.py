@@ -17,6 +17,7 @@ from harness.sinks.sql_targets import ALL, MYSQL, POSTGRESQL, open_target
 from onceflow.errors import ParticipantUnavailable, RowsRefused
 from onceflow.sinks import Delete, SQLite
 from onceflow.sinks.sql_outbox import encode_outbox_messages
+from onceflow.sinks.sql_table import find_key_mismatch
 from onceflow.testing import TopologyDriver
 
 KEYS = pytest.mark.parametrize("key", [(), ("id",)], ids=["append", "upsert"])
@@ -430,6 +431,15 @@ def test_a_new_column_becomes_writable_when_it_is_granted(target, on_table, uniq
     sink.refresh_columns()
     target.put({"id": 2, "c": 2})
     assert target.rows() == [(1, None), (2, 2)]
+
+
+def test_a_key_is_checked_without_creating_the_table(target):
+    sink = target.create_sink(["id"])
+    assert find_key_mismatch(sink) is None
+    target.sql("CREATE TABLE t (id int NOT NULL, n int)")
+    assert "the key must identify a row" in str(find_key_mismatch(sink))
+    target.sql("CREATE UNIQUE INDEX ids ON t (id)")
+    assert find_key_mismatch(sink) is None
 
 
 @only(MYSQL)

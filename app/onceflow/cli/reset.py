@@ -67,7 +67,8 @@ class ResetCliOptions:
             "--to",
             description="Where to start reading the input: earliest, latest, kept (the last "
             "committed offsets, or the offset backup if they have expired), or a time: "
-            f"{TIMESTAMP_FORMATS}.",
+            f"{TIMESTAMP_FORMATS}. Without --keep-tables, the tables start empty there, and lack "
+            "all earlier records.",
         ),
     ] = "earliest"
     offsets: Annotated[
@@ -154,12 +155,14 @@ def reset(
     Without --execute, the command is a dry run. A reset does not remove earlier
     output: output topics, rows in sinks and outboxes, and the dead-letter queue
     stay as they are. The application reprocesses its input from the new offsets
-    and writes those results again.
+    and writes those results again. The tables get only the records from those
+    offsets on, so --to and --offset leave out all earlier records.
 
     The command changes nothing and exits with code 4 if workers are running, if
-    a transaction is in doubt, or if it would lose state, count records twice or
-    duplicate rows in a sink. If it is interrupted, run it again; workers cannot
-    start until it has finished. See 'onceflow docs backfills'.
+    a transaction is in doubt, if Kafka lacks the input to rebuild a table, or if
+    it would count records twice or duplicate rows in a sink. If it is interrupted,
+    run it again; workers cannot start until it has finished. See
+    'onceflow docs backfills'.
 
     Example: onceflow reset shop:app --to earliest --execute
     """

@@ -8,6 +8,7 @@ from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
 from onceflow.decisions.harms import list_accepted_harms
+from onceflow.engine.clients.topic_creation import REPARTITION_SUFFIX
 from onceflow.engine.runtime.runtime import EngineRuntime, get_runtime
 from onceflow.operate.progress_reporting import pluralize
 from onceflow.operate.record_search import RecordSearch
@@ -29,7 +30,7 @@ from onceflow.operate.reset.lost_input import (
     iter_edit_harms,
     iter_lost_input,
 )
-from onceflow.operate.reset.offset_harms import iter_offset_harms, skip_own_results
+from onceflow.operate.reset.offset_harms import iter_offset_harms, may_reach_table, skip_own_results
 from onceflow.operate.reset.planning import (
     ResetPlan,
     ResetRequest,
@@ -37,6 +38,7 @@ from onceflow.operate.reset.planning import (
     plan_reset,
 )
 from onceflow.operate.reset.rescaled_input import block_reset_if_input_is_misread
+from onceflow.operate.stopped_app.lockout_plan import TableResetMode
 from onceflow.operate.stopped_app.state import StoppedAppState
 from onceflow.operate.upgrade.dead_letter_impact import add_version_effects_to_reset_plan
 
@@ -74,7 +76,7 @@ async def review_reset(
         *iter_edit_harms(plan, state),
         *await asyncio.to_thread(list, iter_offset_harms(search, plan, state)),
         *await find_separated_copies(runtime, plan, state, skips_copies=request.skips_replayed),
-        *iter_row_harms(runtime, _ROWS, sinks),
+        *await asyncio.to_thread(list, iter_row_harms(runtime, _ROWS, sinks)),
         *iter_key_harms(runtime, plan, request, state),
     ]
     plan = replace(plan, harms=harms)
@@ -82,6 +84,7 @@ async def review_reset(
         plan = await _add_final_records(runtime, plan, request, state)
     warnings = [
         *list_accepted_harms(harms, request.accepted),
+        *_iter_omitted_input(plan, request, state),
         *_iter_notices(plan, request.at_end - given.at_end),
         *iter_upsert_notices(runtime, _ROWS, sinks),
         *iter_key_notices(request, state),
@@ -95,6 +98,23 @@ async def _add_final_records(
     plan = await add_repairs_to_reset_plan(runtime.app, plan)
     plan = replace(plan, notes=[*plan.notes, *build_first_input_records(plan, state)])
     return await add_unrecorded_move_to_reset_plan(runtime, plan, request, state)
+
+
+def _iter_omitted_input(
+    plan: ResetPlan, request: ResetRequest, state: StoppedAppState
+) -> Iterator[str]:
+    """Name the input that emptied tables will lack, because the request starts after it."""
+    passed = {each.topic for each, _, start in plan.moves if start > state.bounds[each].low}
+    topics = [
+        each
+        for each in sorted(passed - state.between - request.at_end)
+        if not each.endswith(REPARTITION_SUFFIX) and may_reach_table(each, state)
+    ]
+    if topics and state.changelogs and plan.tables is TableResetMode.EMPTIED:
+        yield (
+            "The tables start empty, and get only the records from the new offsets on. They will "
+            f"lack all earlier records of {', '.join(topics)}."
+        )
 
 
 def _iter_notices(plan: ResetPlan, skipped: frozenset[str]) -> Iterator[str]:

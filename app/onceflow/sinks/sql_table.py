@@ -26,7 +26,8 @@ from uuid import UUID
 
 import msgspec
 
-from onceflow.errors import ConfigError, ParticipantUnavailable, SerializationError
+from onceflow.decisions.deployment.sink_tables import TableMismatchError
+from onceflow.errors import ConfigError, OnceflowError, ParticipantUnavailable, SerializationError
 from onceflow.public_names import repr_error
 from onceflow.serialization.builtin_scalar_conversion import array_to_list, to_builtin_scalar
 from onceflow.serialization.models.plain_data_conversion import json_default
@@ -81,6 +82,9 @@ class SqlTableSink(KeyedSink, ABC):
     def _get_columns_version(self) -> object:
         return object()  # Every read counts as a change, so each rejection gets its own.
 
+    def _check_stored_key(self) -> None:
+        """Raise `TableMismatchError` if the table cannot upsert by the key. Create nothing."""
+
     def encode_unchecked(self, value: object) -> EncodedRows:
         """Encode a yielded value so that its rows are checked only when they are written."""
         # The value must pass through encode(), which an application's subclass may override.
@@ -94,6 +98,18 @@ class SqlTableSink(KeyedSink, ABC):
 def get_columns_version(sink: SqlTableSink) -> object:
     """Return a value that stays equal for as long as a sink's description of its table does."""
     return sink._get_columns_version()  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
+
+
+def find_key_mismatch(sink: SqlTableSink) -> TableMismatchError | None:
+    """Return why the table of a closed sink cannot upsert by its key. This call blocks.
+
+    The result is also None if the table is missing or cannot be reached.
+    """
+    try:
+        sink._check_stored_key()  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
+    except OnceflowError as error:
+        return error if isinstance(error, TableMismatchError) else None
+    return None
 
 
 def can_check_at_write(sink: SqlTableSink) -> bool:

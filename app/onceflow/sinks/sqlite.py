@@ -76,7 +76,11 @@ from onceflow.sinks.sql_table import (
 )
 from onceflow.sinks.sqlite_mount import check_mount
 from onceflow.sinks.sqlite_values import INTEGER_MAX, to_sqlite_value
-from onceflow.sinks.table_alterations import build_mismatch_error, plan_added_column
+from onceflow.sinks.table_alterations import (
+    SHARED_KEYS_HINT,
+    build_mismatch_error,
+    plan_added_column,
+)
 
 _TEXT_DIGITS: Final = 15
 """The number of significant digits that SQLite keeps when it converts a float to text."""
@@ -463,6 +467,11 @@ class SQLite(SqlOutbox):
         except sqlite3.Error as error:
             raise self._close_after_error(error) from error
 
+    def _check_stored_key(self) -> None:
+        uri = f"{self._path.absolute().as_uri()}?mode=rw"  # This mode creates no missing file.
+        with suppress(sqlite3.Error), closing(sqlite3.connect(uri, uri=True)) as connection:
+            self._check_upsert_key(connection, self._fetch_columns(connection))
+
     def open(self, scope: Scope) -> str:
         self.close()
         if sqlite3.sqlite_version_info < _VERSION_MIN:
@@ -610,7 +619,8 @@ class SQLite(SqlOutbox):
         listed = ", ".join(map(quote_identifier, self._key))
         index = quote_identifier("_".join([self._table, *self._key, "key"]))
         missing = TableAlteration(
-            f"has no primary key or unique index on exactly ({listed}), which upserts require",
+            f"has no primary key or unique index on exactly ({listed}), which upserts require "
+            f"({SHARED_KEYS_HINT})",
             f"CREATE UNIQUE INDEX {index} ON {quote_identifier(self._table)} ({listed})",
         )
         raise build_mismatch_error(self._label, [*others, missing])

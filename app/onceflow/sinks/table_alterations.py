@@ -11,6 +11,12 @@ from onceflow.decisions.deployment.sink_tables import TableAlteration, TableMism
 _REQUIRED: Final = re.compile(r"\b(NOT\s+NULL|PRIMARY\s+KEY)\b", re.IGNORECASE)
 _FILLED: Final = re.compile(r"\b(DEFAULT|GENERATED|AUTO_INCREMENT)\b", re.IGNORECASE)
 
+SHARED_KEYS_HINT: Final = (
+    "the key must identify a row: if stored rows share it, choose other columns, or first delete "
+    "the outdated rows"
+)
+"""For the alteration that adds a unique index, which fails on such rows."""
+
 
 def plan_added_column(
     table: str, column: str, definition: str, quote: Callable[[str], str]

@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import json
+import re
+import sqlite3
+from contextlib import closing
 from functools import partial
 
 import faust
 
 from onceflow.simulation.sinks import SimulatedDatabase
+from onceflow.sinks import SQLite
 from simulation.advice.imports import JAVA, OPENING, export
 from simulation.advice.refusals import RESET
 from simulation.advice.restores import refuse, relay, save
@@ -115,6 +119,58 @@ def rows_of_a_sink_without_a_key(shop):
     assert list_harms(shop, restore) == ["repeated_rows"]
     assert len(ledger.rows) == 2 * len(CARDS)
     assert "Accepted repeated_rows" in shop.run(f"{restore} --accept repeated_rows")
+
+
+@follows("set key= to those columns", "Run the statements that")
+def sink_gets_a_key_before_its_rows_repeat(shop):
+    path = shop.simulation.directory / "rows.db"
+
+    def declare(app, key=()):
+        columns = {"card": "TEXT", "cents": "INTEGER"}
+        sink = SQLite(str(path), table="paid", key=key, create_table=columns)
+
+        @app.agent(topic(app, "payments"), sink=[sink], name="copy")
+        async def copy(stream):
+            async for card, cents in stream.items():
+                yield {"card": card, "cents": cents}
+
+    def query(statement):
+        with closing(sqlite3.connect(path)) as database, database:
+            return database.execute(statement).fetchall()
+
+    shop.deploy(declare)
+    shop.pay()
+    shop.stop(shop.start())
+    restore = save(shop)
+    shop.pay()
+    shop.stop(shop.start())
+    refuse(shop, RESET)
+    shop.deploy(partial(declare, key=["card", "cents"]))
+    for command in (RESET, restore):
+        assert list_harms(shop, command) == ["repeated_rows"]
+        assert "the key must identify a row" in shop.output
+    shop.follow(refuse(shop, RESET), "check", "--no-probe", code=1)
+    query(re.findall(r"CREATE UNIQUE INDEX .*;", shop.output)[-1])
+    shop.run(RESET)
+    query("DELETE FROM paid WHERE card = 'card0'")  # Only the repeated rows can bring these back.
+    shop.stop(shop.start())
+    assert sorted(query("SELECT * FROM paid")) == sorted((e, n) for e in CARDS for n in (10, 100))
+
+
+@follows()
+def later_start_names_the_omitted_input(shop):
+    shop.work()
+    ends, notice = format_offsets(shop.find_ends()), "lack all earlier records of payments."
+    assert notice not in shop.run("reset MODULE:APP")
+    assert notice not in shop.run("reset MODULE:APP --keep-tables --to kept")
+    assert notice in shop.run("reset MODULE:APP --to latest")
+    assert notice in shop.run(f"reset MODULE:APP {ends}")
+    time_ms = max(each.timestamp_ms for each in shop.kafka.records("payments")) + 1
+    shop.expected.clear()
+    shop.pay()
+    assert notice in shop.run(f"{RESET} --to {time_ms}")
+    shop.stop(shop.start())
+    assert dict(shop.read("totals")) == shop.expected
 
 
 @follows("To continue at the cut")

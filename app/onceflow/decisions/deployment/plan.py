@@ -339,6 +339,7 @@ def _iter_drain_steps(changes: Sequence[Change], situation: Situation) -> Iterat
 
 def _iter_reset_steps(changes: Sequence[Change], situation: Situation) -> Iterator[Step]:
     yield _STOP_WORKERS
+    yield from _iter_alter_steps(changes, _ALTERATIONS)  # The reset checks the keys of sinks.
     yield Step(
         Action.WAIT,
         "An error has stopped the running version, so no blue/green cutover is possible. Reset the "
@@ -346,7 +347,6 @@ def _iter_reset_steps(changes: Sequence[Change], situation: Situation) -> Iterat
         f"again. {_WHILE_MEMBERS_REMAIN}",
         situation.build_command("reset", "--execute"),
     )
-    yield from _iter_alter_steps(changes, _ALTERATIONS)
     start = situation.build_command("worker")
     yield Step(Action.START_WORKERS, "Start the workers with the new code.", start)
 

@@ -136,6 +136,12 @@ class MySQL(Participant, SqlTableSink):
     def refresh_columns(self) -> None:
         self._require_open()[1].refresh(self._control_session)
 
+    def _check_stored_key(self) -> None:
+        session = self._control_session
+        with session.connect_for_startup_checks(self._table):
+            MySQLTableValidator(session, self._table, self._key).fetch_columns()
+        session.disconnect()
+
     def open(self, scope: Scope) -> None:
         session = self._control_session
         with session.connect_for_startup_checks(self._table):

@@ -22,7 +22,11 @@ from onceflow.sinks.mysql.row_encoding import (
 )
 from onceflow.sinks.mysql.session import MySQLError, MySQLSession, format_error
 from onceflow.sinks.row_conversion import format_column_definitions
-from onceflow.sinks.table_alterations import build_mismatch_error, plan_added_column
+from onceflow.sinks.table_alterations import (
+    SHARED_KEYS_HINT,
+    build_mismatch_error,
+    plan_added_column,
+)
 
 MARKERS: Final = "onceflow_markers"
 """The name of the table that records the last commit of each worker instance.
@@ -319,7 +323,8 @@ class MySQLTableValidator:
             elif indexes.pop("PRIMARY", None):
                 clause = "DROP PRIMARY KEY, ADD PRIMARY KEY"
             self._demand_alteration(
-                f"has no primary key or unique index on exactly ({listed}), which upserts require",
+                f"has no primary key or unique index on exactly ({listed}), which upserts require "
+                f"({SHARED_KEYS_HINT})",
                 f"{clause} ({listed})",
             )
         for index, columns in indexes.items():

@@ -34,6 +34,7 @@ from onceflow.sinks.postgresql.row_encoding import (
 from onceflow.sinks.postgresql.session import PostgreSQLSession, format_error
 from onceflow.sinks.postgresql.startup_checks import (
     ensure_internal_table,
+    fetch_columns,
     quote_table_name,
     validate_sink_table,
 )
@@ -150,6 +151,11 @@ class PostgreSQLOutbox(SqlOutbox):
         return attach_optional_fields(EncodedRows(len(rows), len(message), rows), found.optional)
 
     # -- opening --
+
+    def _check_stored_key(self) -> None:
+        with self._session.connect_for_startup_checks(self._table):
+            fetch_columns(self._session, self._table, self._key)
+        self._session.disconnect()
 
     def open(self, scope: Scope) -> str:
         session = self._session

@@ -39,6 +39,7 @@ from onceflow.sinks.postgresql.startup_checks import (
     MARKERS,
     check_prepared_transaction_slots,
     ensure_internal_table,
+    fetch_columns,
     validate_sink_table,
 )
 from onceflow.sinks.postgresql.table import PostgreSQLTable, find_rejected_rows
@@ -184,6 +185,11 @@ class PostgreSQL(Participant, SqlTableSink):
 
     def refresh_columns(self) -> None:
         self._require_open()[1].refresh()
+
+    def _check_stored_key(self) -> None:
+        with self._session.connect_for_startup_checks(self._table):
+            fetch_columns(self._session, self._table, self._key)
+        self._session.disconnect()
 
     def open(self, scope: Scope) -> None:
         session = self._session

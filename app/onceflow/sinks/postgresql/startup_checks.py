@@ -24,7 +24,11 @@ from onceflow.sinks.postgresql.type_encoding import (
     parse_dimensions,
 )
 from onceflow.sinks.row_conversion import format_column_definitions, quote_identifier
-from onceflow.sinks.table_alterations import build_mismatch_error, plan_added_column
+from onceflow.sinks.table_alterations import (
+    SHARED_KEYS_HINT,
+    build_mismatch_error,
+    plan_added_column,
+)
 
 MARKERS: Final = "onceflow_markers"
 """The name of the table that records the last commit of each worker instance.
@@ -364,7 +368,8 @@ class _TableValidator:
             )
             self._demand_alteration(
                 f"has no primary key or unique constraint on exactly ({listed}), which upserts "
-                "require (a partial, deferrable or expression index is not sufficient)",
+                "require (a partial, deferrable or expression index is not sufficient; "
+                f"{SHARED_KEYS_HINT})",
                 f"ADD {'UNIQUE' if has_primary_key else 'PRIMARY KEY'} ({listed})",
             )
 
