@@ -12,3 +12,9 @@ def test_a_replay_equals_what_happened(seeds):
     results = run_in_subprocesses("simulation.point_in_time_replays:run_seed", [*seeds])
     failed = [f"{n}: {e.message}" for n, e in results if isinstance(e, CrashedRunResult)]
     assert not failed, "\n".join(failed)
+
+
+def test_a_replay_has_the_topics_that_joined_a_pattern():
+    results = run_in_subprocesses("simulation.pattern_replays:run_seed", [0])
+    failed = [f"{n}: {e.message}" for n, e in results if isinstance(e, CrashedRunResult)]
+    assert not failed, "\n".join(failed)

@@ -271,7 +271,7 @@ async def replay_with_progress(
                 f"{format_utc_time(request.until_ms)}."
             )
         yield at_ms, results
-    if at_ms < request.from_ms:
+    if at_ms < request.from_ms and not request.ends_at_checkpoints:
         print_message("The state history has no processed records in that period.")
 
 

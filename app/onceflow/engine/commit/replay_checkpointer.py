@@ -117,9 +117,10 @@ def hash_app_source(app: Any) -> str:
     The hash covers the packages that define agents. It also covers loaded modules from the
     directories that contain those packages.
     """
-    agents = {agent.fun.__module__ for agent in app.agents.values()}
-    # Exclude onceflow, because the set of its loaded modules changes over time.
-    packages = {name.partition(".")[0] for name in agents} - {"onceflow"}
+    modules = {agent.fun.__module__ for agent in app.agents.values()}
+    # Exclude onceflow, because its loaded modules and its internal agents change over time.
+    agents = {name for name in modules if name.partition(".")[0] != "onceflow"}
+    packages = {name.partition(".")[0] for name in agents}
     loaded = [(name, vars(each).get("__file__")) for name, each in sys.modules.copy().items()]
     files = {name: Path(file) for name, file in loaded if isinstance(file, str)}
     places = {_get_import_root(files[name]) for name in packages & files.keys()}

@@ -21,6 +21,7 @@ from onceflow.settings import ShadowCalls
 
 if TYPE_CHECKING:
     from onceflow.decisions.event_time.watermarks import FeedingTopics
+    from onceflow.engine.metadata.values import PatternTopic
     from onceflow.errors import ConfigError
     from onceflow.ids import TaskId
 
@@ -102,6 +103,7 @@ class RunMode:
         has_peers: Whether other workers may have the partitions that this one lacks.
         recorded_watermarks: Replaces the computation of the tables' watermarks.
         recorded_failures: Tells which callbacks and rows the original run has dead-lettered.
+        recorded_pattern_topics: Replaces the stored list of the topics that match a pattern.
         on_repeated_call: If set, the records were processed before, so an external call would be a
             duplicate. The function gets the error of a blocked call, and must stop the run.
     """
@@ -129,6 +131,7 @@ class RunMode:
     has_peers: bool = True
     recorded_watermarks: RecordedWatermarks | None = None
     recorded_failures: RecordedCallbackFailures | None = None
+    recorded_pattern_topics: Mapping[str, PatternTopic] | None = None
     on_repeated_call: Callable[[ConfigError], None] | None = None
 
 
@@ -214,6 +217,7 @@ def build_replay_mode(
     recorded_failures: RecordedCallbackFailures,
     on_repeated_call: Callable[[ConfigError], None],
     *,
+    pattern_topics: Mapping[str, PatternTopic],
     is_whole: bool,
     with_calls: bool,
 ) -> RunMode:
@@ -235,5 +239,6 @@ def build_replay_mode(
         reads_close_times=False,  # They describe the present.
         recorded_watermarks=recorded_watermarks,  # The same records must be late.
         recorded_failures=recorded_failures,  # They never took effect.
+        recorded_pattern_topics=pattern_topics,  # Topics in memory cannot show whose they are.
         on_repeated_call=on_repeated_call,  # The original run has made the calls.
     )

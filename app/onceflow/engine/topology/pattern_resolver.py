@@ -265,7 +265,7 @@ class PatternResolver:
         }
 
     def _read_list(self, metadata: MetadataRecords) -> dict[str, PatternTopic]:
-        stored = metadata.scan(kinds.PATTERN_TOPIC)
+        stored = self.context.mode.recorded_pattern_topics or metadata.scan(kinds.PATTERN_TOPIC)
         return {name: each for name, each in stored.items() if self._topology.find_patterns(name)}
 
     async def _find_topics(

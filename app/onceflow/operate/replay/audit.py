@@ -9,7 +9,7 @@ import asyncio
 import json
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -41,13 +41,24 @@ class AuditResult:
             depends on the order of several inputs. Or it may have a compacted input topic, a
             wall-clock TTL, a due callback that the workers had not run yet, or a watermark and
             a gap in the history.
+        has_input: whether any input was reprocessed.
+        unaudited_commits: the number of commits of input after their worker's last checkpoint.
+        last_unaudited_ms: the time of the last of these commits.
     """
 
     from_ms: int
     until_ms: int
     rows: Mapping[str, int]
     differences: tuple[EntryDifference, ...]
-    unsteady: tuple[str, ...] = ()
+    unsteady: tuple[str, ...]
+    has_input: bool
+    unaudited_commits: int
+    last_unaudited_ms: int | None
+
+    def misses_all_input_since(self, from_ms: int) -> bool:
+        """Return whether input was committed since that time, and yet nothing was audited."""
+        is_empty = not (self.has_input or self.rows or self.differences)
+        return is_empty and self.last_unaudited_ms is not None and self.last_unaudited_ms >= from_ms
 
     def exclude_nondeterministic(
         self, second_differences: Iterable[Mapping[str, Any]]
@@ -69,9 +80,7 @@ class AuditResult:
         }
         unsteady = {*self.unsteady, *[entry[0] for entry in entries]}
         remaining = tuple(each for each in self.differences if each.table not in unsteady)
-        return AuditResult(
-            self.from_ms, self.until_ms, self.rows, remaining, tuple(sorted(unsteady))
-        )
+        return replace(self, differences=remaining, unsteady=tuple(sorted(unsteady)))
 
 
 def _build_entry_identity(difference: Mapping[str, Any]) -> tuple[str, int, str]:
@@ -118,7 +127,17 @@ async def run_state_audit(
         differences = tuple(each for each in differences if each.table not in unsteady)
         changed = decode_changed_entries(app, replay.log.changed)
         rows = dict(Counter(row.table for row in changed if row.table not in marks))
-    return AuditResult(request.from_ms, request.until_ms, rows, differences, unsteady)
+    unaudited_ms = history.list_commits_beyond(end, replay.start.at_ms)
+    return AuditResult(
+        request.from_ms,
+        request.until_ms,
+        rows,
+        differences,
+        unsteady,
+        has_input=replay.start.offsets != end.offsets,
+        unaudited_commits=len(unaudited_ms),
+        last_unaudited_ms=max(unaudited_ms, default=None),
+    )
 
 
 def _find_tables_that_depend_on_turns(app: Any, replay: ReplayRunner, marks: set[str]) -> set[str]:

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, cast
 from onceflow.decisions.commit.offset_metadata_codec import CommitMarker, PartitionReleaseState
 from onceflow.engine.context.worker_context import offset_backup_topic_name
 from onceflow.engine.execution.batch_slicing import slice_record_run
+from onceflow.engine.metadata.values import PatternTopic
 from onceflow.errors import ConfigError
 from onceflow.ids import CommitEpoch, Partition, new_worker_instance_id
 from onceflow.kafka.changelog_reader import (
@@ -150,6 +151,7 @@ class ReplayLog(MemoryLog):
     Fields:
         sent: the output records that were produced since the caller last cleared this list.
         changed: the table entries that the replay has changed, by changelog partition and key.
+        pattern_topics: what the workers have decided about the topics that match a pattern.
     """
 
     def __init__(self, config: ClientConfig, tables: Mapping[str, StoreKeyLayout]) -> None:
@@ -158,6 +160,7 @@ class ReplayLog(MemoryLog):
         self.clock = _ReplayClock()
         self.sent: list[PendingRecord] = []
         self.changed: dict[Partition, dict[bytes, bytes | None]] = {}
+        self.pattern_topics: dict[str, PatternTopic] = {}
         self._config = config
         self._tables = tables
         self._recomputed_topics: frozenset[str] = frozenset()
@@ -194,6 +197,14 @@ class ReplayLog(MemoryLog):
             new_worker_instance_id(), CommitEpoch(1), released=PartitionReleaseState.RELEASED
         ).encode()
         self._offsets.update({p: OffsetAndMetadata(at, marker) for p, at in start.offsets.items()})
+
+    def adopt_pattern_topics(self, stored: Mapping[str, PatternTopic]) -> None:
+        """Keep the workers' decisions on the topics that exist here, where they have other ids."""
+        self.pattern_topics = {
+            name: PatternTopic(topic.topic_id, 0, each.is_output, each.is_forwarded)
+            for name, each in stored.items()
+            if (topic := self.topic(name)) is not None
+        }
 
     def drop_buffered_input(self) -> None:
         """Discard the buffered input records, after the replay has committed their transaction."""

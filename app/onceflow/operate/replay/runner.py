@@ -42,6 +42,7 @@ from onceflow.engine.event_time.ttl_cutoff import get_ttl_ms
 from onceflow.engine.execution.batch_slicing import slice_record_run
 from onceflow.engine.execution.external_call_guard import find_unguardable_drivers
 from onceflow.engine.execution.timestamp_extraction import assign_event_times
+from onceflow.engine.metadata import kinds
 from onceflow.engine.metadata.first_topic_ids import find_first_topic_ids
 from onceflow.engine.ordering.initial_loads import read_replayed_load
 from onceflow.engine.runtime.runtime import get_runtime
@@ -142,6 +143,7 @@ class _ReplayTopologyDriver(TopologyDriver):
             self._watermarks,
             self._recorded_failures,
             self.abort_replay_with_error,
+            pattern_topics=self._replay_log.pattern_topics,
             is_whole=self._request.is_whole,
             with_calls=self._request.with_calls,
         )
@@ -242,9 +244,8 @@ class ReplayRunner:
             for each in runtime.state_registry.list_state_sources()
         }
         self.log = ReplayLog(self._config, {n: each.layout for n, each in self._sources.items()})
-        self.start = self._select_partitions_of_key(
-            find_replay_start(history.notes, request.from_ms)
-        )
+        start = find_replay_start(history.notes, request.from_ms)
+        self.start = self._select_partitions_of_key(start)
         end = find_replay_start(history.notes, request.until_ms)
         self._period = ReplayPeriod(
             self.start,
@@ -253,6 +254,8 @@ class ReplayRunner:
             end if request.ends_at_checkpoints else None,
         )
         self._steps, self._sort_states = history.decode_steps(self.start, request.until_ms)
+        if not request.ends_at_checkpoints:
+            _check_all_input_has_a_start(self._steps, start, request.until_ms)
         self.gaps = find_history_gaps(self._steps, self._period)
         self._failures = RecordedFailures(runtime, self.start)
         self._driver = _ReplayTopologyDriver(
@@ -377,6 +380,7 @@ class ReplayRunner:
             {name: topic.topic_id for name, topic in found.items()},
         )
         runtime.upgrade_watcher.key_switch.keys.followed = runtime.history.loaded_metadata
+        self.log.adopt_pattern_topics(runtime.history.loaded_metadata.scan(kinds.PATTERN_TOPIC))
         self.log.set_replay_start(self.start, {**ends, **self.start.tables}, recomputed_topics)
 
     def _find_recorded_watermarks(
@@ -559,6 +563,22 @@ class ReplayRunner:
                 or _matches_requested_key(each.key, self._key_encodings)
             )
         ]
+
+
+def _check_all_input_has_a_start(
+    steps: Iterable[ReplayStep], start: ReplayStartPosition, until_ms: int
+) -> None:
+    """Raise `ConfigError` if a commit has input of a partition that is in no checkpoint yet."""
+    for step in steps:
+        if step.at_ms <= until_ms and (unknown := step.offsets.keys() - start.offsets.keys()):
+            topic, number = min(unknown)
+            raise ConfigError(
+                f"The commit at {format_timestamp(step.at_ms / 1000)} UTC has the first input of "
+                f"{topic}[{number}] in the state history, and no checkpoint has the state before "
+                "it. The replay would lack those records. Nothing was changed. Specify a period "
+                "that ends before that time. Later periods can be replayed from the next "
+                "checkpoint on. See 'onceflow docs replay'."
+            )
 
 
 def _describe_processed_record(run: RecordRun, index: int) -> ReplayedInputRecord:

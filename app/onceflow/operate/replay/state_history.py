@@ -126,6 +126,19 @@ class StateHistory(NamedTuple):
                 sorts |= states
         return list_recorded_steps(checkpoints, commits), sorts
 
+    def list_commits_beyond(self, end: ReplayStartPosition, after_ms: int) -> list[int]:
+        """Return the times, after ``after_ms``, of the commits of input beyond ``end``."""
+        return [
+            at_ms
+            for at_ms, value in self.commits
+            if at_ms > after_ms
+            and any(
+                offset > end.offsets.get(partition, -1)
+                for step in decode_commit_record(value)[0]
+                for partition, offset in step.offsets.items()
+            )
+        ]
+
     @property
     def earliest_replay_start(self) -> HistoryStartLimit:
         """The earliest time at which a replay can start, plus a safety margin.
