@@ -54,7 +54,7 @@ def test_a_program_that_reads_another_topic_does_not_write_into_the_same_table(p
     first = former.start("w")
     assert work(former, first, "former") == b"1"
     second = later.start("w")
-    assert (second.wait(), "Another application" in second.log()) == (2, True), second.tail()
+    assert (second.wait(), "another application" in second.log()) == (2, True), second.tail()
     assert first.stop() == 0
 
     # Stopped in order, the former version leaves its rows to the next one.
@@ -70,9 +70,10 @@ def test_one_of_two_programs_exits_if_each_reads_a_single_partition(programs):
     assert 2 in codes, workers[0].tail() + workers[1].tail()
 
 
-def test_programs_with_other_tables_may_share_an_id(programs):
+def test_a_program_with_other_tables_does_not_take_the_id_of_a_running_one(programs):
     one, other = programs("one", "ones"), programs("other", "others")
-    workers = [one.start("w"), other.start("w")]
-    assert work(one, workers[0], "one")
-    assert work(other, workers[1], "other")
-    assert [worker.stop() for worker in workers] == [0, 0]
+    first = one.start("w")
+    assert work(one, first, "one")
+    second = other.start("w")
+    assert (second.wait(), "another application" in second.log()) == (2, True), second.tail()
+    assert first.stop() == 0

@@ -185,7 +185,7 @@ def _build_error(
     goes_on = ", and the previous code can go on" * (not has_failed)
     lines = [
         f"This deployment is refused. Nothing was changed{goes_on}.",
-        *[f"  {_describe(each, ignored)}" for each in harms],
+        *dict.fromkeys(f"  {_describe(each, ignored)}" for each in harms),
         *[f"Hint: {e.detail}." for e in changes if e.kind is ChangeKind.AGENT_REMOVED and e.new],
         f"Deployment plan: {plan.label}",
         *plan.format_steps(),
@@ -197,5 +197,7 @@ def _build_error(
             f"If the loss is intended, {stop}set in App():",
             f"  ignore_diagnostics={entries}",
         ]
+    if any(each.kind is ChangeKind.INPUT_REMOVED for each in harms):
+        lines.append("If the running workers are another application, give this one another id.")
     lines.append("See 'onceflow docs deploying-changes'.")
     return ConfigError("\n".join(lines))

@@ -42,7 +42,7 @@ from onceflow.decisions.upgrade.table_manifest import (
     TableUsage,
     TopicUse,
 )
-from onceflow.engine.clients.topic_creation import PENDING_SUFFIX, REPARTITION_SUFFIX
+from onceflow.engine.clients.topic_creation import REPARTITION_SUFFIX
 from onceflow.engine.metadata import kinds
 from onceflow.engine.metadata.upgrade_records import (
     describe_stored_tables,
@@ -56,6 +56,7 @@ from onceflow.engine.runtime.topology_description import (
 )
 from onceflow.engine.runtime.unread_records import count_unread_records
 from onceflow.engine.upgrade.manifest import build_table_definitions
+from onceflow.engine.upgrade.pending_marks import map_pending_topics
 from onceflow.engine.upgrade.program_definition import describe_program
 from onceflow.errors import ConfigError
 from onceflow.ids import LEADER_SUFFIX, PATTERN_SUFFIX, Partition
@@ -66,12 +67,6 @@ if TYPE_CHECKING:
     from onceflow.engine.runtime.component_wiring import EngineComponents
 
 _REMOVALS: Final = (ChangeKind.INTERNAL_TOPIC_REMOVED, ChangeKind.OUTBOX_SINK_REMOVED)
-
-
-def map_pending_topics(topics: Iterable[str]) -> dict[str, str]:
-    """Map each pending topic among ``topics`` to the changelog of its marks."""
-    pending = sorted(each for each in topics if each.endswith(PENDING_SUFFIX))
-    return {each: f"{each.removesuffix(PENDING_SUFFIX)}-finished-changelog" for each in pending}
 
 
 class DeploymentReview:

@@ -9,7 +9,6 @@ from onceflow.decisions.dataflow import AGENT, Access
 from onceflow.decisions.upgrade.cutover import SHADOW_STAGES, STANDALONE_ROLE
 from onceflow.engine.metadata import kinds
 from onceflow.engine.metadata.upgrade_records import find_role
-from onceflow.engine.runtime.deployment_review import map_pending_topics
 from onceflow.engine.runtime.unread_records import has_unprocessed_records
 from onceflow.engine.stores.key_mismatch_warnings import report_partition_counts
 from onceflow.engine.tables.windowed_aggregate import WindowedAggregate
@@ -19,6 +18,7 @@ from onceflow.engine.topology.agent_inspection import (
     unwrap_table,
 )
 from onceflow.engine.topology.code_hints import find_names
+from onceflow.engine.upgrade.pending_marks import map_pending_topics
 from onceflow.errors import ConfigError
 from onceflow.observe.diagnostic_kinds import DiagnosticKind
 from onceflow.observe.diagnostics import DiagnosticReporter

@@ -7,6 +7,7 @@ from typing import Any
 
 from onceflow.decisions.dataflow import AGENT, CALLBACK, Access, Edge
 from onceflow.decisions.upgrade.table_manifest import ShadowPlan
+from onceflow.engine.upgrade.pending_marks import map_pending_topics
 from onceflow.engine.upgrade.shadow_effects import may_depend_on
 
 
@@ -22,6 +23,9 @@ def iter_possible_carried_reads(
     agents: Mapping[str, Any], edges: Collection[Edge], plan: ShadowPlan, table: str
 ) -> Iterator[str]:
     """Yield the carried tables that may influence ``table``, whether or not they ever change."""
+    marks = map_pending_topics(each.target for each in edges).values()
+    if plan.tables[table].definition.changelog in marks:
+        return  # Which records are finished does not depend on the agent's tables.
     users, senders = find_feeders(edges, plan, table)
     for processor, access, name in edges:
         is_used = access in (Access.USES, Access.WRITES) and processor in users | senders

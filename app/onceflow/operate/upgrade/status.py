@@ -33,8 +33,8 @@ from onceflow.engine.context.upgrade_role_enforcement import (
 from onceflow.engine.context.worker_context import dead_letter_topic_name
 from onceflow.engine.event_time.grid_windows import load_grid
 from onceflow.engine.metadata import kinds
-from onceflow.engine.runtime.deployment_review import map_pending_topics
 from onceflow.engine.runtime.program_checks import describe_standby_copy
+from onceflow.engine.upgrade.pending_marks import map_pending_topics
 from onceflow.engine.watermarks.window_timing_settings import has_sessions
 from onceflow.errors import DataAtRisk
 from onceflow.ids import PATTERN_SUFFIX, Partition

@@ -37,6 +37,7 @@ def following(log, directory, by, *, is_joined=True):
 
 @pytest.mark.parametrize("rows_max", [1, 2_000])
 @pytest.mark.parametrize("by", ["c", None])
+@pytest.mark.usefixtures("accepted_changes")
 async def test_a_restored_join_emits_the_changes_that_it_missed(
     tmp_path, monkeypatch, by, rows_max
 ):

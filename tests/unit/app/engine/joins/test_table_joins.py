@@ -309,6 +309,7 @@ async def test_a_foreign_key_is_matched_by_the_key_type_of_the_right_table(tmp_p
 
 
 @pytest.mark.parametrize("is_there_before", [False, True])
+@pytest.mark.usefixtures("accepted_changes")
 async def test_right_entries_outside_their_keys_partition_are_rejected(tmp_path, is_there_before):
     async def feed(driver):
         for number in range(8):
@@ -357,6 +358,7 @@ async def test_a_failed_write_changes_no_match(tmp_path):
         ]
 
 
+@pytest.mark.usefixtures("accepted_changes")
 async def test_a_join_with_a_changed_definition_needs_another_name(tmp_path, monkeypatch):
     monkeypatch.setattr(prepared_txn_resolution, "fence_transactional_id", lambda *_: None)
     driver = TopologyDriver(make_app(how="inner"), tmp_path)
@@ -460,6 +462,7 @@ async def test_a_new_join_starts_with_the_existing_entries(tmp_path, monkeypatch
     }
 
 
+@pytest.mark.usefixtures("accepted_changes")
 async def test_a_stored_entry_on_which_the_by_function_fails_is_reported(tmp_path, monkeypatch):
     monkeypatch.setattr(prepared_txn_resolution, "fence_transactional_id", lambda *_: None)
     driver = TopologyDriver(make_app(partitions=1, by=None, retries_max=0), tmp_path)

@@ -127,6 +127,7 @@ def follow_prices(app):
     read_prices(app)
 
 
+@pytest.mark.usefixtures("accepted_changes")
 async def test_kept_tables_catch_up_on_records_consumed_while_they_were_not_declared(
     tmp_path, monkeypatch
 ):
@@ -145,6 +146,7 @@ def follow_both(app):
         app.Table(f"{name}s").follow(topic(app, name))
 
 
+@pytest.mark.usefixtures("accepted_changes")
 async def test_a_kept_join_emits_changes_made_while_it_was_not_declared(tmp_path, monkeypatch):
     world = RestartableApp(tmp_path, monkeypatch, join_of_tables)
     await world.live(("left", 1, 1000), ("right", 2, 1001))
