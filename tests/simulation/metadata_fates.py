@@ -17,6 +17,7 @@ from simulation.advice.shop import CHANGELOG, Shop, balances, topic
 from simulation.advice.topics import with_outbox
 from simulation.advice.upgrades import CUTOVER, FAILING, FINISH
 from simulation.key_scopes import forget_key_facts
+from simulation.topic_patterns import add_topic, state_losses
 
 
 def run_briefly(shop, worker=None):
@@ -43,6 +44,14 @@ def reset_without_an_offset_backup(shop):
 def reset_that_keeps_tables(shop):
     run_briefly(shop)
     shop.run(f"{RESET} --keep-tables --to latest")
+
+
+def reset_after_a_deleted_topic_of_a_pattern(shop):
+    state_losses(shop)
+    add_topic(shop, "pay.de", 2)
+    shop.stop(shop.start())
+    shop.kafka.delete_topic("pay.de")
+    shop.run(f"{RESET} --accept lost_input")
 
 
 def shuffle_during_an_initial_load(shop):
@@ -112,6 +121,7 @@ SCENARIOS = {
         reset_and_restore_after_losses,
         reset_without_an_offset_backup,
         reset_that_keeps_tables,
+        reset_after_a_deleted_topic_of_a_pattern,
         shuffle_during_an_initial_load,
         upgrade_with_a_sink,
         reset_of_a_standby,
