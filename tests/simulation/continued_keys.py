@@ -149,7 +149,8 @@ def rename_after_a_kill(shop, *, is_rolling=False):
     if not is_rolling:
         shop.start(new)
     shop.sleep(30)
-    return any("has unfinished records" in str(each.error) for each in new.exits), len(shop.keys)
+    cause = "deployment is refused" if is_rolling else "has unfinished records"
+    return any(cause in str(each.error) for each in new.exits), len(shop.keys)
 
 
 rolling_rename_with_a_kill = partial(rename_after_a_kill, is_rolling=True)
@@ -162,7 +163,7 @@ def restore_after_a_rename(shop):
     shop.charge(0)
     shop.stop()
     shop.deploy(partial(shop.key_order, name="bill"))
-    return _NEW_KEYS in shop.run(f"{restore} --accept repeated_calls")
+    return _NEW_KEYS in shop.run(f"{restore} --accept repeated_calls --accept stale_state")
 
 
 def play(name: str) -> tuple:

@@ -43,8 +43,9 @@ def read_refusal(shop, diagnostic):
 
 def read_plan(shop):
     """Return the method of the deployment plan, and the commands of its required steps."""
-    shop.run(CHECK)
+    code, _ = shop.try_to_run(CHECK)
     plan = json.loads(shop.output)["plan"]
+    assert code == (plan["method"] == "rebuild"), "the check fails if a start would be refused"
     steps = [each for each in plan["steps"] if each["command"] and not each["is_optional"]]
     return plan["method"], [each["command"][1] for each in steps]
 
