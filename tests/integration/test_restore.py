@@ -16,6 +16,7 @@ from confluent_kafka.admin import (
     ResourceType,
 )
 
+from harness.waiting import until
 from harness.workers.app_workers import Program
 
 pytestmark = pytest.mark.kafka
@@ -136,8 +137,9 @@ def test_a_table_with_a_truncated_changelog_does_not_start_from_scratch(program)
     ]
     resource = ConfigResource(ResourceType.TOPIC, topic, incremental_configs=changes)
     admin.incremental_alter_configs([resource])[resource].result()
-    for deleted in admin.delete_records([TopicPartition(topic, n, 1) for n in range(2)]).values():
-        deleted.result()
+    heads = [TopicPartition(topic, n, 1) for n in range(2)]
+    # The broker refuses this until the partitions have the new policy.
+    until(lambda: not any(each.exception() for each in admin.delete_records(heads).values()))
     shutil.rmtree(worker.directory)
     worker = program.start("w")
     assert worker.wait() == 4, worker.tail()
