@@ -73,6 +73,7 @@ async def test_values_are_deleted_when_no_record_can_reach_them(tmp_path):
         assert driver.table("spent") == {}
 
 
+@pytest.mark.usefixtures("accepted_changes")
 async def test_stored_windows_of_another_kind_under_the_same_name_expire(tmp_path):
     def tumbling():
         app = onceflow.App("shop", topic_partitions=1)
