@@ -90,5 +90,6 @@ class LifeOfResults(EventTimeScenario):
 
 
 @pytest.mark.parametrize("seed", range(SEEDS))
+@pytest.mark.usefixtures("accepted_changes")
 async def test_each_record_counts_once_in_all_results(seed, tmp_path, monkeypatch):
     await LifeOfResults(seed).run(tmp_path, monkeypatch)

@@ -12,6 +12,7 @@ from functools import partial
 from confluent_kafka import KafkaError
 
 import onceflow
+from harness.driver.intents import CHANGED_STATE
 from harness.hidden_references import hide
 from onceflow.simulation.kafka.network import BrokerError
 from onceflow.simulation.runner import temporary_run_directory
@@ -176,11 +177,14 @@ class Operator:
             _add_counter(app, _topic(app, "a"), hide(app.Table("counts", default=int)))
 
         self.declare = declare
-        self.simulation.add_worker(self._make_app).start()
+        accepted = ["records_left_behind", *CHANGED_STATE]
+        worker = self.simulation.add_worker(partial(self._make_app, ignore_diagnostics=accepted))
+        worker.start()
         self.simulation.sleep(15)
+        assert not worker.exits, worker.exits
 
-    def _make_app(self):
-        app = onceflow.App("shop", topic_partitions=self.default)
+    def _make_app(self, **settings):
+        app = onceflow.App("shop", topic_partitions=self.default, **settings)
         app.directory = self.simulation.directory
         self.declare(app)
         return app
