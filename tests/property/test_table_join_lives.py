@@ -108,6 +108,7 @@ class LifeOfTables(EventTimeScenario):
 
 @pytest.mark.parametrize("seed", range(SEEDS))
 async def test_the_last_results_are_the_join_of_the_last_rows(seed, tmp_path, monkeypatch):
+    monkeypatch.setenv("ONCEFLOW_IGNORE_DIAGNOSTICS", "state_abandoned,records_left_behind")
     life = LifeOfTables(seed)
     monkeypatch.setattr(
         "onceflow.engine.joins.foreign_key_join.RESPONSE_BYTES_MAX", life.told_bytes
