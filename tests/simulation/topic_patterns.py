@@ -13,11 +13,12 @@ import pytest
 
 import onceflow
 from onceflow.ids import PATTERN_SUFFIX
+from onceflow.kafka.cli_transaction_writer import CliTransactionWriter, OutgoingRecord
 from onceflow.simulation.runner import temporary_run_directory
 from onceflow.simulation.simulation import Simulation
 from onceflow.simulation.sinks import SimulatedDatabase, SimulatedOutboxSink
 from simulation.advice.restores import save
-from simulation.advice.shop import CARDS, Shop, topic
+from simulation.advice.shop import CARDS, CONFIG, Shop, topic
 from simulation.advice.upgrades import CUTOVER, FINISH
 
 RESET = "reset MODULE:APP --execute --accept lost_input"
@@ -674,6 +675,20 @@ def a_reset_accepts_each_deletion_once(shop):
             shop.run(RESET)
     shop.run(restore)
     assert "pay.de was deleted" in shop.run("reset MODULE:APP", 4)
+
+
+@scenario
+def a_deleted_topic_may_end_with_a_transaction_marker(shop):
+    shop.kafka.create_topic("pay.de", 2)
+    shop.start()
+    with CliTransactionWriter(CONFIG, "till") as writer:
+        writer.take_over()
+        writer.write(OutgoingRecord("pay.de", None, each.encode(), b"2") for each in CARDS)
+    shop.expected.update(dict.fromkeys(CARDS, 2))
+    expect_balances(shop, 1)
+    shop.kafka.delete_topic("pay.de")
+    shop.sleep(60)
+    shop.expect_exact()
 
 
 @scenario
