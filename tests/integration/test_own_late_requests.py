@@ -19,9 +19,13 @@ from onceflow.ids import Partition
 pytestmark = pytest.mark.kafka
 
 
+def was_fenced(reader):
+    return any("fenced" in str(each) for each in reader.of("failure"))
+
+
 async def reads_on_after_a_fence(reader, bootstrap, topic):
     """Wait until the member was fenced and has its partition again; check that it delivers."""
-    await until(lambda: any("fenced" in str(each) for each in reader.of("failure")))
+    await until(lambda: was_fenced(reader))
     assert [each for each in reader.of("failure") if not isinstance(each, Unreachable)] == []
     await until(lambda: reader.kinds()[-1] == "assigned")
     produce(bootstrap, topic, [{"value": b"after"}])
@@ -43,12 +47,26 @@ async def test_a_member_survives_a_join_request_that_arrives_after_its_retry(kaf
             await reads_on_after_a_fence(reader, kafka.bootstrap, topic)
 
 
+async def commit_during_a_rejoin(reader, proxy, topic):
+    """Let the session expire, and commit while the response with the new member id is held."""
+    losses = len(reader.of("lost"))
+    proxy.block()
+    await until(lambda: len(reader.of("lost")) > losses)
+    joining = proxy.rule(Api.JOIN_GROUP, Fault.HOLD_RESPONSE)
+    proxy.unblock()
+    await asyncio.to_thread(joining.wait_answer)
+    # As the commit of a strong read does that passed its check just before the session ended.
+    place = TopicPartition(topic, 0, 0)
+    commits = proxy.rule(Api.OFFSET_COMMIT, Fault.COUNT)
+    reader.thread._commands.submit(lambda it: it.commit(offsets=[place]), "probe")
+    await asyncio.to_thread(commits.wait_hit)
+    joining.release()
+    await until(lambda: reader.kinds()[-1] == "assigned")
+
+
 async def test_a_member_survives_a_commit_that_arrives_after_it_got_a_new_member_id(
     kafka, admin, unique
 ):
-    """The session expires while the broker is unresponsive and the commit of a strong read is in
-    flight.
-    """
     topic = unique("in")
     await admin.create_topic(topic, 1)
     with KafkaProxy(kafka.bootstrap) as proxy:
@@ -56,17 +74,9 @@ async def test_a_member_survives_a_commit_that_arrives_after_it_got_a_new_member
         async with PollRecorder(proxy.bootstrap, unique("group"), **named) as reader:
             await reader.thread.subscribe([topic])
             await until(lambda: reader.of("assigned"))
-            proxy.block()
-            await until(lambda: reader.of("lost"))
-            joining = proxy.rule(Api.JOIN_GROUP, Fault.HOLD_RESPONSE)
-            proxy.unblock()
-            await asyncio.to_thread(joining.wait_answer)
-            # As a note does that passed the thread's check just before the session ended.
-            place = TopicPartition(topic, 0, 0)
-            commits = proxy.rule(Api.OFFSET_COMMIT, Fault.COUNT)
-            reader.thread._commands.submit(lambda it: it.commit(offsets=[place]), "note")
-            await asyncio.to_thread(commits.wait_hit)
-            joining.release()
+            # The commit fences nobody if the held join times out first, or its session expires.
+            while not was_fenced(reader):
+                await commit_during_a_rejoin(reader, proxy, topic)
             await reads_on_after_a_fence(reader, kafka.bootstrap, topic)
 
 
