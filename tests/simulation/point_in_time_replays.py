@@ -1,4 +1,4 @@
-"""Replays periods with crashes, rebalances and dead letters. The oracle is the real output."""
+"""Replays periods with crashes, rebalances and failed records. The oracle is the real output."""
 
 from __future__ import annotations
 
@@ -24,12 +24,13 @@ async def close(key, cents):
     yield {"card": key[0], "start": key[1][0], "cents": cents}
 
 
-async def remind(card, cents):
+async def remind(check, card, cents):
     yield {"card": card, "cents": 1}
+    check(cents + 3)
     yield {"card": card, "cents": cents}
 
 
-def declare(app, is_broken):
+def declare(app, is_broken, may_fail_calls):
     """Declare a program in which multiples of 7 fail while ``is_broken()``."""
     totals, copies, windows, reminders, expiries = (topic(app, name) for name in OUTPUTS)
     balance = app.Table("balance", default=int)
@@ -44,7 +45,8 @@ def declare(app, is_broken):
     check_row = lambda row: check(row["cents"])  # noqa: E731 - a sink
     spent = app.Table("spent", default=int, on_window_close=close, sink=[check_row, windows])
     spent = spent.tumbling(2, grace=0)
-    unpaid = app.Timers("unpaid", on_due=remind, sink=[check_row, reminders])
+    on_due = partial(remind, check if may_fail_calls else abs)
+    unpaid = app.Timers("unpaid", on_due=on_due, sink=[check_row, reminders])
     holds = app.Timers("holds", on_due=expire, clock="wall")
     payments = topic(app, "payments")
 
@@ -70,7 +72,7 @@ def declare(app, is_broken):
 
 
 class Run:
-    def __init__(self, shop, rng):
+    def __init__(self, shop, rng, on_error):
         self.shop = shop
         self.rng = rng
         self.is_broken = True
@@ -78,7 +80,10 @@ class Run:
         """Times, each with the output that was committed before it."""
         for name in OUTPUTS[1:]:
             shop.kafka.create_topic(name, 1)
-        shop.deploy(partial(declare, is_broken=lambda: self.is_broken), **HISTORY)
+        program = partial(
+            declare, is_broken=lambda: self.is_broken, may_fail_calls=on_error == "skip"
+        )
+        shop.deploy(program, on_error=on_error, **HISTORY)
         self.workers = [shop.worker, shop.add_machine()]
 
     def pay(self):
@@ -131,17 +136,22 @@ class Run:
             if each.get("topic") in OUTPUTS
         )
         wanted = after - before
-        assert not wanted - found, (line, "missing", wanted - found)
-        # A wall-clock timer that was due while its worker was down may have been replaced first.
+        # A wall-clock timer that was due while its worker was down fires earlier in the replay. It
+        # may then fall into another period, or fire although it was replaced first.
         assert "holds use the wall clock" in " ".join(messages.split())
-        invented = [each for each in found - wanted if not each.startswith('["expiries"')]
+        missing, invented = (
+            [each for each in rows if not each.startswith('["expiries"')]
+            for rows in (wanted - found, found - wanted)
+        )
+        assert not (wanted - found if first is self.moments[0] else missing), (line, wanted - found)
         assert not invented, (line, "invented", invented)
 
 
-def play(shop, rng):
-    run = Run(shop, rng)
+def play(shop, rng, on_error):
+    run = Run(shop, rng, on_error)
     for worker in run.workers:
         run.shop.start(worker)
+    shop.pay()  # The history begins when each worker has committed.
     run.pay()
     run.shop.sleep(31)
     run.note_moment()
@@ -155,7 +165,7 @@ def play(shop, rng):
         worker.kill()
     run.note_moment()
     run.shop.sleep(1)
-    run.is_broken = False  # Only the dead letters tell what has failed.
+    run.is_broken = False  # Only the dead letters and the history tell what has failed.
     run.check_period(run.moments[0], run.moments[-1])
     for first, last in rng.sample([*combinations(run.moments, 2)], 2):
         run.check_period(first, last)
@@ -166,5 +176,6 @@ def play(shop, rng):
 def run_seed(seed):
     with temporary_run_directory() as directory, pytest.MonkeyPatch.context() as patch:
         simulation = Simulation(seed, directory)
-        simulation.run(lambda: play(Shop(simulation, patch), Random(seed)))
+        on_error = "skip" if seed % 2 else "retry"
+        simulation.run(lambda: play(Shop(simulation, patch), Random(seed), on_error))
         assert not simulation.problems, simulation.problems

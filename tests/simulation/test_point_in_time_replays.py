@@ -6,7 +6,7 @@ from onceflow.simulation.runner import CrashedRunResult, run_in_subprocesses
 
 
 @pytest.mark.parametrize(
-    "seeds", [range(1), pytest.param(range(1, 40), marks=pytest.mark.long)], ids=["main", "others"]
+    "seeds", [range(2), pytest.param(range(2, 40), marks=pytest.mark.long)], ids=["main", "others"]
 )
 def test_a_replay_equals_what_happened(seeds):
     results = run_in_subprocesses("simulation.point_in_time_replays:run_seed", [*seeds])

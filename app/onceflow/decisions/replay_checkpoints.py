@@ -9,13 +9,15 @@ of the transaction, no crash can lose it. Its key is its time, whereas a checkpo
 
 A commit record is also valid as a checkpoint without partitions, so a reader that ignores keys
 tolerates it. Stored checkpoints may list the steps since the previous one themselves.
+
+What the transaction skipped has no dead letter, so further commit records without steps list it.
 """
 
 from __future__ import annotations
 
 import zlib
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from itertools import chain
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from itertools import batched, chain
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
@@ -29,6 +31,9 @@ type WatermarksByTask = Mapping[TaskId, Mapping[frozenset[str], int]]
 """Table watermarks in ms, as ``{task: {input topics of the table: watermark}}``."""
 
 _VERSION: Final = 1
+
+_SKIPS_PER_RECORD: Final = 2_000
+"""So many skips fit into a Kafka record, even with the longest names."""
 
 
 class ReplayStep(NamedTuple):
@@ -48,6 +53,23 @@ class ReplayStep(NamedTuple):
     offsets: Mapping[Partition, int]
     reached: WatermarksByTask
     begins: Mapping[Partition, int] = MappingProxyType({})
+
+
+class Skip(NamedTuple):
+    """A record, a callback's row, or a call of a callback that the error policy has skipped.
+
+    Fields:
+        source: The topic of a record or row, or the table of a call.
+        digest: The hash of its key and value.
+        agents: The agents that failed on it. A call has none, and no other field.
+    """
+
+    source: str
+    digest: str
+    agents: Sequence[str] = ()
+    number: int = 0
+    offset: int = 0
+    timestamp_ms: int = 0
 
 
 class ReplayCheckpoint(NamedTuple):
@@ -76,8 +98,8 @@ class ReplayCheckpoint(NamedTuple):
     sorts: Mapping[tuple[Partition, int], SortState] = MappingProxyType({})
 
 
-def encode_checkpoint(checkpoint: ReplayCheckpoint, commit: object = None) -> bytes:
-    """Encode a checkpoint as a record value. For ``commit``, see `encode_commit_record`."""
+def encode_checkpoint(checkpoint: ReplayCheckpoint, **commit: object) -> bytes:
+    """Encode a checkpoint as a record value. ``commit`` has the fields of a commit record."""
     document: dict[str, object] = {
         "version": _VERSION,
         "at_ms": checkpoint.at_ms,
@@ -90,9 +112,7 @@ def encode_checkpoint(checkpoint: ReplayCheckpoint, commit: object = None) -> by
     }
     if checkpoint.sorts:
         document["sorts"] = [[*at, state.encode()] for (at, _), state in checkpoint.sorts.items()]
-    if commit is not None:
-        document["commit"] = commit
-    return zlib.compress(orjson.dumps(document), 1)
+    return zlib.compress(orjson.dumps(document | commit), 1)
 
 
 def encode_commit_record(commit: ReplayCheckpoint) -> tuple[bytes, bytes]:
@@ -104,7 +124,19 @@ def encode_commit_record(commit: ReplayCheckpoint) -> tuple[bytes, bytes]:
         ]
         for step in commit.steps
     ]
-    return b"%d" % commit.at_ms, encode_checkpoint(commit, steps)
+    return b"%d" % commit.at_ms, encode_checkpoint(commit, commit=steps)
+
+
+def iter_skip_records(
+    commit: ReplayCheckpoint, skips: Iterable[Skip]
+) -> Iterator[tuple[bytes, bytes]]:
+    """Yield the keys and values that list what the transaction of ``commit`` has skipped."""
+    for batch in batched(map(tuple, skips), _SKIPS_PER_RECORD, strict=False):
+        yield b"%d" % commit.at_ms, encode_checkpoint(commit, commit=[], skips=batch)
+
+
+def decode_skips(value: bytes) -> list[Skip]:
+    return [Skip(*each) for each in _decode_document(value).get("skips", ())]
 
 
 def decode_commit_record(

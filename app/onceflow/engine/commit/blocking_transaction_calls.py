@@ -352,12 +352,12 @@ class KafkaTransactionRunner:
     def _build_history_records(
         self, effect: fx.CommitTransaction, purpose: TransactionPurpose | None
     ) -> list[tuple[str, bytes, bytes | None, int]]:
-        """Return the checkpoint and the commit record for point-in-time replay that are due."""
+        """Return the checkpoint and the commit records for point-in-time replay that are due."""
         checkpointer = self.checkpointer
         checkpoint = checkpointer.take_checkpoint_if_due(
             is_last=purpose is TransactionPurpose.RELEASE
         )
-        commit = checkpointer.build_commit_record(
+        commits = checkpointer.build_commit_records(
             effect.offsets,
             self.inbox.machine.committed_offsets,
             has_records=purpose is TransactionPurpose.RECORDS,
@@ -365,8 +365,7 @@ class KafkaTransactionRunner:
         records: list[tuple[bytes | None, bytes]] = (
             [] if checkpoint is None else [(None, checkpoint)]
         )
-        if commit is not None:
-            records.append(commit)
+        records += commits
         return [(checkpointer.topic, value, key, 0) for key, value in records]
 
     def _describe_worker(self) -> WorkerEndpoint:

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import closing
 from hashlib import blake2b
 from pathlib import Path
@@ -28,9 +28,11 @@ from onceflow.decisions.order.sort_state import SortState
 from onceflow.decisions.replay_checkpoints import (
     ReplayCheckpoint,
     ReplayStep,
+    Skip,
     decode_checkpoint,
     encode_checkpoint,
     encode_commit_record,
+    iter_skip_records,
     oldest_checkpointed_offsets,
 )
 from onceflow.engine.clients.topic_creation import COMPACTION_LAG_CONFIG, TopicCreationPlan
@@ -152,6 +154,7 @@ class ReplayCheckpointer(EpochListener):
 
     def __init__(
         self,
+        *,
         context: WorkerContext,
         state_registry: StatefulOperatorRegistry,
         clients: KafkaClients,
@@ -159,8 +162,9 @@ class ReplayCheckpointer(EpochListener):
         offset_backup: OffsetBackup,
         tasks: TaskManager,
         sort_states: Mapping[Partition, SortState],
+        skips: Sequence[Skip],
     ) -> None:
-        """``sort_states`` has the committed state of each sorted partition, and stays current."""
+        """``sort_states``, as committed, and the ``skips`` of the open transaction stay current."""
         self.topic = replay_checkpoint_topic(context.app.conf.id)
         self._context = context
         self._state_registry = state_registry
@@ -169,6 +173,7 @@ class ReplayCheckpointer(EpochListener):
         self._offset_backup = offset_backup
         self._tasks = tasks
         self._sort_states = sort_states
+        self._skips = skips
         self._sorts: dict[tuple[Partition, int], SortState] = {}
         """The committed sort states at the last commit."""
         self._has_begun = self._is_enabled = False
@@ -274,20 +279,20 @@ class ReplayCheckpointer(EpochListener):
         self._is_taken = True
         return self._encode_checkpoint(at_ms, offsets)
 
-    def build_commit_record(
+    def build_commit_records(
         self,
         positions: Mapping[Partition, PositionToCommit],
         committed: Mapping[Partition, int],
         *,
         has_records: bool,
-    ) -> tuple[bytes, bytes] | None:
-        """Return the key and value that record the open transaction; None if it changes nothing.
+    ) -> list[tuple[bytes, bytes]]:
+        """Return the keys and values that record the open transaction, if it changes anything.
 
         It moves the offsets from ``committed`` to ``positions``. This method runs outside the
         event loop.
         """
         if not self._is_enabled or self._context.upgrade_policy.frozen_tables:
-            return None
+            return []
         at_ms = self._committing_ms = max(wall_ms(), self._committing_ms + 1)
         begins = {
             p: committed[p]
@@ -303,7 +308,7 @@ class ReplayCheckpointer(EpochListener):
             if (pending := task.pending) is not None and pending.table_watermarks != current:
                 after[task.id] = pending.table_watermarks
         if not (has_records or begins or before or after):
-            return None
+            return []
         offsets = {each: positions[each].offset for each in begins}
         steps = [ReplayStep(at_ms, offsets, after, begins)]
         if before:  # The empty range of offsets lets a replay cross a gap before the watermarks.
@@ -319,9 +324,8 @@ class ReplayCheckpointer(EpochListener):
             for name, at in self._offset_backup.topics.items()
             if self._context.topology.find_patterns(name)
         }
-        return encode_commit_record(
-            ReplayCheckpoint(at_ms, self._source_hash, topics, {}, {}, {}, steps, sorts)
-        )
+        commit = ReplayCheckpoint(at_ms, self._source_hash, topics, {}, {}, {}, steps, sorts)
+        return [encode_commit_record(commit), *iter_skip_records(commit, self._skips)]
 
     def on_commit(self, ended: EpochEnded) -> None:
         """Remember the committed offsets and watermarks for the next replay checkpoint."""

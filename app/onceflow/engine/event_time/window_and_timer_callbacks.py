@@ -494,7 +494,13 @@ class WindowAndTimerCallbackRunner:
             )
         elif error is not None and not isinstance(error, ClosedWindowError):
             await self._divert(table, arguments, error)
+        elif is_skipped and error is None:
+            self._record_skip(table, arguments)
         return is_skipped
+
+    def _record_skip(self, table: StoredTable, arguments: WindowOrTimerCallbackArgs) -> None:
+        handler = OversizedResultHandler(self.context, self.sender, table)
+        handler.record_skip(arguments.text, arguments.row)
 
     async def _check_outcome(
         self,
@@ -570,7 +576,9 @@ class WindowAndTimerCallbackRunner:
             "not retried",
             exc_info=failure,
         )
-        if not event.has_no_sends_or_writes:
+        if event.has_no_sends_or_writes:
+            self._record_skip(table, arguments)
+        else:
             self.skipped.add(target)
 
     def _is_at_fault(self, batch: CallbackBatch, failure: BaseException) -> bool:

@@ -25,6 +25,7 @@ import orjson
 
 from onceflow.decisions.commit import state_machine_events as ev
 from onceflow.decisions.error_policy import STOP_ADVICE
+from onceflow.decisions.replay_checkpoints import Skip
 from onceflow.engine.context.component_registry import get_component_registry
 from onceflow.engine.context.worker_context import WorkerContext, wall_ms
 from onceflow.engine.execution.commit_event_queue import CommitEventInbox, EpochEnded, EpochListener
@@ -528,6 +529,9 @@ class DeadLetterWriter(EpochListener):
         self.on_given_up(agent, partition, offset)
         where = {"topic": partition.topic, "partition": partition.number, "offset": offset}
         if action is OnRetriesExhausted.SKIP:
+            digest = hash_content(run.keys[index], run.values[index])
+            at_ms = run.kafka_timestamps[index]
+            self.sender.skips.append(Skip(run.topic, digest, [*errors], run.number, offset, at_ms))
             self.context.metrics.update(
                 metric_definitions.RECORDS_DROPPED, 1, metric_definitions.RecordDropReason.SKIPPED
             )

@@ -28,6 +28,7 @@ from faust.types import TP, AppT, FutureMessage
 from faust.types.tuples import RecordMetadata
 
 from onceflow.decisions.dataflow import Access
+from onceflow.decisions.replay_checkpoints import Skip
 from onceflow.engine.context.component_registry import get_component_registry
 from onceflow.engine.execution.channel_event import ChannelEvent
 from onceflow.engine.execution.commit_event_queue import EpochEnded, EpochListener
@@ -115,6 +116,7 @@ class OutputRecordSender(EpochListener):
         existing: the topics that are known to exist. `TopicCreator` creates the other topics.
         compacted: the compacted topics, which reject records without a key.
         commit_callbacks: the functions to call if the current transaction commits.
+        skips: what the error policy has skipped in the current transaction.
         timestamps: decides whether an event time is sent as the Kafka timestamp or in a
             header.
         announce: Faust's ``on_produce_message`` signal, or None if it has no receivers.
@@ -152,6 +154,7 @@ class OutputRecordSender(EpochListener):
         self.compacted = topic_creator.compacted
         self.size_limits = topic_creator.size_limits
         self.commit_callbacks: list[Callable[[], None]] = []
+        self.skips: list[Skip] = []
         self.timestamps = OutputTimestampPolicy(topic_creator, context.topology.partition_counts)
         self._safe_age_ms = topic_creator.safe_age_ms
         self.sort_keys = SortKeyWriter(context)
@@ -719,6 +722,7 @@ class OutputRecordSender(EpochListener):
         entries, self.in_epoch = self.in_epoch, []
         for entry in entries:
             entry.resolve()
+        self.skips.clear()
         callbacks, self.commit_callbacks = self.commit_callbacks, []
         for callback in callbacks:
             callback()
@@ -737,6 +741,7 @@ class OutputRecordSender(EpochListener):
         self.sent_bytes = 0
         self.transaction = None
         self.commit_callbacks.clear()
+        self.skips.clear()
         self.unacknowledged.clear()
         self.gate.abort_flag.is_aborted = True
         self.gate.abort_flag = EpochAbortFlag()

@@ -408,6 +408,7 @@ class EngineComponents:
             offset_backup=self.offset_backup,
             tasks=self.tasks,
             sort_states=self.intake.sorted.committed,
+            skips=self.sender.skips,
         )
         self.copies = UpgradeTableCopier(
             context=context,

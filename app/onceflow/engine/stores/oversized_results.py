@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
+from onceflow.decisions.replay_checkpoints import Skip
 from onceflow.engine.failures.dead_letters import ERROR, STACK
 from onceflow.engine.failures.failure_options import resolve_failure_options
 from onceflow.engine.output.oversized_records import RecordTooLarge, find_size_errors
@@ -24,6 +25,7 @@ from onceflow.engine.stores.changelog_flush import (
 from onceflow.environment import env
 from onceflow.errors import ProcessingError
 from onceflow.ids import OnRetriesExhausted
+from onceflow.kafka.records import hash_content
 from onceflow.observe import metric_definitions
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
@@ -104,7 +106,13 @@ class OversizedResultHandler:
             env.reach("oversized_result")
         if action is OnRetriesExhausted.DEAD_LETTER:
             await self._produce_dead_letters(transaction, key, value, reason)
+        else:
+            self.record_skip(key, value)
         self.sender.commit_callbacks.append(partial(self._report, error, action, reason))
+
+    def record_skip(self, key: bytes, value: bytes | None) -> None:
+        """Let the state history show that a result or a call was skipped."""
+        self.sender.skips.append(Skip(self.source.name, hash_content(key, value)))
 
     async def _produce_dead_letters(
         self, transaction: TxnProducerProtocol, key: bytes, value: bytes | None, reason: str

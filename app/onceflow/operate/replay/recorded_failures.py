@@ -1,21 +1,21 @@
-"""Finds what the workers dead-lettered, so that a replay leaves out the same.
+"""Finds what the workers dead-lettered or skipped, so that a replay leaves out the same.
 
 An input record is known by its offset. A callback and its rows were never in a topic, so they are
-known by their content. Each of those dead letters stands for one call or row.
+known by their content. Each of those dead letters or skips stands for one call or row.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Hashable, Iterator
+from collections.abc import Collection, Hashable, Iterable, Iterator
 from contextlib import closing
 from dataclasses import dataclass
 from itertools import chain
 from typing import TYPE_CHECKING, Final
 
-from onceflow.decisions.replay_checkpoints import ReplayStartPosition
+from onceflow.decisions.replay_checkpoints import ReplayStartPosition, Skip
 from onceflow.engine.execution.batch_slicing import slice_record_run
-from onceflow.engine.failures.dead_letters import iter_agent_dead_letters
+from onceflow.engine.failures.dead_letters import NO_OFFSET, iter_agent_dead_letters
 from onceflow.engine.metadata.values import Fingerprint
 from onceflow.engine.stores.oversized_results import PART_HEADER, TABLE_HEADER
 from onceflow.ids import Partition
@@ -49,7 +49,7 @@ class _Letter:
 
 
 class RecordedFailures:
-    """The dead letters since the start of a replay.
+    """The dead letters and skips since the start of a replay.
 
     Fields:
         records: the agents that failed on each input record; see `UpgradeState.left_out`.
@@ -66,6 +66,31 @@ class RecordedFailures:
         self._rows_by_origin = dict[bytes | None, _Letter]()
         """The same letters, by the header that their copies have."""
         self._calls = dict[tuple[str, bytes], list[_Letter]]()
+        self._skipped_calls = dict[tuple[str, str], list[_Letter]]()
+
+    def add_skips(
+        self, skips: Iterable[tuple[int, Skip]], recomputed_topics: Collection[str]
+    ) -> None:
+        """Add the skips of the state history, each with the time of its commit."""
+        for at_ms, each in skips:
+            source = Partition(each.source, each.number)
+            if not each.agents:
+                self._skipped_calls.setdefault((each.source, each.digest), []).append(_Letter())
+            elif each.offset == NO_OFFSET:
+                if at_ms > self._start.times_ms.get(source, at_ms):
+                    letters = self._rows.setdefault((source, each.digest), [])
+                    letters.append(_Letter(each.timestamp_ms))
+            elif each.source not in recomputed_topics:
+                original = Fingerprint(each.timestamp_ms, each.digest)
+                self._add_record(source, each.offset, each.agents, original)
+
+    def _add_record(
+        self, source: Partition, offset: int, agents: Iterable[str], original: Fingerprint | None
+    ) -> None:
+        if not self._runtime.context.topology.find_patterns(source.topic):
+            original = None
+        failures = self.records.setdefault(source, {}).setdefault(offset, set())
+        failures.update((agent, original) for agent in agents)
 
     def read(self, recomputed_topics: Collection[str]) -> None:
         """Read the dead-letter topic. This call blocks.
@@ -99,10 +124,7 @@ class RecordedFailures:
                     self._rows.setdefault((source, each.original.digest), []).append(letter)
                     self._rows_by_origin[build_replay_tag(run.topic, each.place)] = letter
             elif source.topic not in recomputed_topics:
-                is_match = self._runtime.context.topology.find_patterns(source.topic)
-                original = each.original if is_match else None
-                agents = self.records.setdefault(source, {}).setdefault(each.offset, set())
-                agents.update((agent, original) for agent in each.agents)
+                self._add_record(source, each.offset, each.agents, each.original)
 
     def _add_calls(self, run: RecordRun) -> None:
         for index, headers in enumerate(run.headers or ()):
@@ -114,7 +136,7 @@ class RecordedFailures:
                 self._calls.setdefault(entry, []).append(_Letter(stored=run.values[index] or b""))
 
     def has_row(self, row: RecordRun, identity: Hashable, *, has_exact_time: bool) -> bool:
-        """Return whether the workers dead-lettered this row of a callback."""
+        """Return whether the workers dead-lettered or skipped this row of a callback."""
         if not self._rows:
             return False
         letters = self._rows.get((row.partition, hash_content(row.keys[0], row.values[0])), ())
@@ -123,9 +145,13 @@ class RecordedFailures:
         return _claim([e for e in letters if abs(e.timestamp_ms - at_ms) <= drift_ms], identity)
 
     def has_call(self, table: str, key: bytes, stored: bytes | None, identity: Hashable) -> bool:
-        """Return whether the workers dead-lettered this window or timer, without its callback."""
-        letters = self._calls.get((table, key), ())
-        return _claim([e for e in letters if (stored or b"").startswith(e.stored)], identity)
+        """Return whether the workers dead-lettered or skipped the call of this window or timer."""
+        letters = [
+            e for e in self._calls.get((table, key), ()) if (stored or b"").startswith(e.stored)
+        ]
+        if self._skipped_calls:
+            letters += self._skipped_calls.get((table, hash_content(key, stored)), ())
+        return _claim(letters, identity)
 
     def select_rows(self, runs: list[RecordRun]) -> Iterator[RecordRun]:
         """Yield the records of a rows topic that the replay's own callbacks have not emitted.

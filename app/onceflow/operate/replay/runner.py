@@ -10,7 +10,7 @@ reads the original records of such topics, so that each task gets exactly its or
 *whole* replay recomputes the intermediate topics instead, because changed code may send different
 records.
 
-Whatever was originally dead-lettered is skipped; see `recorded_failures`.
+Whatever was originally dead-lettered or skipped is left out; see `recorded_failures`.
 """
 
 from __future__ import annotations
@@ -308,6 +308,8 @@ class ReplayRunner:
         await self._create_in_memory_topics(recomputed_topics)
         stall_s = runtime.context.settings.record_timeout_s
         await asyncio.to_thread(self._failures.read, recomputed_topics)
+        skips = self._history.iter_skips(self.start.at_ms, self._request.until_ms)
+        self._failures.add_skips(skips, recomputed_topics)
         runtime.context.upgrade.left_out = self._failures.records
         self.log.clock.ahead_ms = self.start.at_ms
         recorded = {

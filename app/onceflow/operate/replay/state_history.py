@@ -26,8 +26,10 @@ from onceflow.decisions.replay_checkpoints import (
     ReplayCheckpoint,
     ReplayStartPosition,
     ReplayStep,
+    Skip,
     decode_checkpoint,
     decode_commit_record,
+    decode_skips,
     find_time_of_offset,
     latest_checkpoints_of_table,
     latest_compatible_checkpoints,
@@ -125,6 +127,12 @@ class StateHistory(NamedTuple):
                 commits += steps
                 sorts |= states
         return list_recorded_steps(checkpoints, commits), sorts
+
+    def iter_skips(self, after_ms: int, until_ms: int) -> Iterator[tuple[int, Skip]]:
+        """Yield what the commits of a period have skipped, each with the time of its commit."""
+        for at_ms, value in self.commits:
+            if after_ms < at_ms <= until_ms:
+                yield from ((at_ms, each) for each in decode_skips(value))
 
     def list_commits_beyond(self, end: ReplayStartPosition, after_ms: int) -> list[int]:
         """Return the times, after ``after_ms``, of the commits of input beyond ``end``."""
