@@ -18,6 +18,7 @@ from simulation.advice.topics import with_outbox
 from simulation.advice.upgrades import CUTOVER, FAILING, FINISH
 from simulation.key_scopes import forget_key_facts
 from simulation.topic_patterns import add_topic, state_losses
+from simulation.unsafe_deployments import list_kinds, plan, with_count
 
 
 def run_briefly(shop, worker=None):
@@ -44,6 +45,19 @@ def reset_without_an_offset_backup(shop):
 def reset_that_keeps_tables(shop):
     run_briefly(shop)
     shop.run(f"{RESET} --keep-tables --to latest")
+
+
+def reset_and_restore_remember_a_removed_table(shop):
+    shop.deploy(with_count)
+    shop.work()
+    for command, flags in ((RESET, ""), (save(shop), "--drop count --accept stale_state")):
+        shop.deploy(balances)
+        shop.run(f"{command} {flags}")
+        shop.stop(shop.start())
+        shop.deploy(with_count)
+        assert list_kinds(plan(shop, code=1)) == ["table_redeclared"]
+        shop.run(command)
+        shop.work()
 
 
 def reset_after_a_deleted_topic_of_a_pattern(shop):
@@ -121,6 +135,7 @@ SCENARIOS = {
         reset_and_restore_after_losses,
         reset_without_an_offset_backup,
         reset_that_keeps_tables,
+        reset_and_restore_remember_a_removed_table,
         reset_after_a_deleted_topic_of_a_pattern,
         shuffle_during_an_initial_load,
         upgrade_with_a_sink,

@@ -417,7 +417,11 @@ def a_rename_that_only_a_read_reveals_stops_every_run(shop):
     shop.deploy(lambda app: declare(app, "total"))
     shop.simulation.is_expected_exit = lambda ended: ended.code == 2
     shop.pay()
-    for _ in range(2):
+    for is_restored in (False, False, True):
+        if is_restored:
+            shop.sleep(12)
+            shop.run(f"savepoint create MODULE:APP {shop.simulation.directory}/saved")
+            shop.run(f"savepoint restore MODULE:APP {shop.simulation.directory}/saved --execute")
         worker = shop.start()
         assert worker.process is None, shop.read("totals")[-1]
         assert "the stored values have cents" in str(worker.exits[-1].error)

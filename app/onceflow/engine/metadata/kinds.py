@@ -227,9 +227,9 @@ STORED_TABLES = Kind(
 
 TABLE_RECORD = Kind(
     "manifest table ", keys.NAME, values.json(TableRecord),
-    Fate.DELETED_WITH_TABLES, Fate.KEPT, Fate.KEPT, Fate.DELETED,
+    Fate.REWRITTEN, Fate.KEPT, Fate.KEPT, Fate.REWRITTEN,
 )
-"""A table, by its changelog. Only a start changes it, so an old worker's claim hides nothing."""
+"""A table, by its changelog. A claim does not change it, so an old worker's hides nothing."""
 
 SCATTERED_TABLE = Kind(
     "table ", keys.NAME, values.FLAG,

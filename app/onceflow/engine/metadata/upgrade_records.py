@@ -10,7 +10,7 @@ edge, and each horizon.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Container, Iterator, Mapping
 
 from msgspec.structs import replace
 
@@ -66,6 +66,16 @@ def iter_stored_tables_records(
     """Yield what preserves `describe_stored_tables` when a reset forgets the topics."""
     if (stored := describe_stored_tables(metadata)).tables:
         yield kinds.STORED_TABLES.encode(None, None if empties_tables else stored)
+
+
+def iter_emptied_table_records(
+    metadata: MetadataRecords, emptied: Container[str], now_ms: int
+) -> Iterator[MetadataRecord]:
+    """Yield the changes of a command that empties some changelogs, and so abandons the others."""
+    for topic, record in metadata.scan(kinds.TABLE_RECORD).items():
+        removed_ms = 0 if topic in emptied else record.removed_ms or now_ms
+        if removed_ms != record.removed_ms:
+            yield kinds.TABLE_RECORD.encode(topic, replace(record, removed_ms=removed_ms))
 
 
 def iter_rescaled_manifest_records(

@@ -19,7 +19,7 @@ time. The plan lists the affected topics and sinks. `review` adds the harms to r
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from typing import NamedTuple
@@ -32,9 +32,14 @@ from onceflow.decisions.commit.offset_metadata_codec import (
 from onceflow.decisions.harms import Harm, list_refusals
 from onceflow.decisions.order.sort_state import SortState
 from onceflow.engine.clients.topic_creation import REPARTITION_SUFFIX
+from onceflow.engine.context.worker_context import wall_ms
 from onceflow.engine.metadata.first_topic_ids import find_first_topic_ids, iter_first_id_records
 from onceflow.engine.metadata.key_ranges import iter_implied_range_records
-from onceflow.engine.metadata.upgrade_records import iter_stored_tables_records
+from onceflow.engine.metadata.records import MetadataRecord
+from onceflow.engine.metadata.upgrade_records import (
+    iter_emptied_table_records,
+    iter_stored_tables_records,
+)
 from onceflow.engine.runtime.topology_description import EdgeKind, find_reachable_nodes
 from onceflow.errors import ConfigError, DataAtRisk
 from onceflow.ids import BACKLOG_OFFSET_MAX, Partition
@@ -216,12 +221,19 @@ def plan_reset(
         skipped=_find_skipped_offsets(moves, known, request, state),
         known=known,
         accepted=request.accepted,
-        table_records=[*iter_stored_tables_records(state.metadata, empties_tables=is_emptied)],
+        table_records=[*_iter_table_records(state, is_emptied=is_emptied)],
         key_range_records=[*iter_implied_range_records(state.metadata)],
         first_id_records=[
             *iter_first_id_records(find_first_topic_ids(state.metadata), state.metadata)
         ],
     )
+
+
+def _iter_table_records(state: StoppedAppState, *, is_emptied: bool) -> Iterator[MetadataRecord]:
+    yield from iter_stored_tables_records(state.metadata, empties_tables=is_emptied)
+    if is_emptied:
+        emptied = {each.topic for each in state.changelogs}
+        yield from iter_emptied_table_records(state.metadata, emptied, wall_ms())
 
 
 def _check_named_topics(request: ResetRequest, state: StoppedAppState) -> None:

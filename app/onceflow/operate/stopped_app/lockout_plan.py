@@ -63,7 +63,7 @@ class LockoutPlan:
         notes: Additional (key, value) records to write to the offset backup topic.
         first_id_records: The records that preserve the topic ids on which idempotency keys depend.
         key_range_records: The records that preserve what the replaced backups imply for those keys.
-        table_records: The records that preserve the definitions of the tables that are kept.
+        table_records: The records that describe the tables that are not emptied.
         guard: The guard prefix of the command that executes this plan.
         backs_up_guard: Whether the guard is also written to the offset backup. A rescale needs the
             old backup until its last step, and its progress record keeps workers out instead.

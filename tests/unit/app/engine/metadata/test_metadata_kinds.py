@@ -217,7 +217,7 @@ def test_a_fate_allows_values_or_tombstones(command, name, values_and_tombstones
             False,
             (
                 "CORRECTION HORIZON CLOSE_DELAY CLOSE_TIME CLOSED_ON_REQUEST KEY_RULE RIGHT_KEYS "
-                "ID_RETENTION ID_FIELD_ORDERS TABLE_RECORD"
+                "ID_RETENTION ID_FIELD_ORDERS"
             ),
         ),
         (
@@ -225,8 +225,7 @@ def test_a_fate_allows_values_or_tombstones(command, name, values_and_tombstones
             True,
             (
                 "CORRECTION HORIZON CLOSE_DELAY CLOSE_TIME CLOSED_ON_REQUEST STANDBY_PLAN "
-                "DEACTIVATION COPY_POSITION KEY_RULE RIGHT_KEYS ID_RETENTION ID_FIELD_ORDERS "
-                "TABLE_RECORD"
+                "DEACTIVATION COPY_POSITION KEY_RULE RIGHT_KEYS ID_RETENTION ID_FIELD_ORDERS"
             ),
         ),
     ],
