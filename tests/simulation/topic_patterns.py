@@ -408,12 +408,16 @@ def deleted_records_stop_all_workers_until_the_loss_is_stated(shop):
     shop.pay()
     for worker in workers:
         assert "disappeared before the offsets" in read_refusal(shop, worker)
-    assert LOST in refuse_to_start(shop)
+    entry = re.findall(rf"{LOST}@\w+", refuse_to_start(shop))[-1]
     assert len(shop.read("totals")) == len(CARDS)
-    shop.deploy(balances, ignore_diagnostics=[LOST])
+    shop.deploy(balances, ignore_diagnostics=[entry])
     shop.stop(shop.start())
     shop.deploy(balances)
+    add_topic(shop, "pay.de")
     shop.work()
+    shop.deploy(balances, ignore_diagnostics=[entry])
+    shop.kafka.delete_topic("pay.de")
+    assert f"{LOST}@" in refuse_to_start(shop)
 
 
 @scenario

@@ -155,6 +155,11 @@ class ReadProgress(Struct, frozen=True):
     partitions: tuple[tuple[int, int, int], ...]
 
 
+def name_loss(topic: str, topic_id: str) -> str:
+    """Return the subject that accepts the loss of a topic, but not that of its next namesake."""
+    return f"{topic}@{crc32(topic_id.encode()):08x}"
+
+
 def describe_loss(reports: Collection[ReadProgress]) -> str:
     """Say what a deleted topic may have lost, or return "" if it was processed to its end."""
     unread, unwatched = list[str](), list[str]()

@@ -83,7 +83,7 @@ class DiagnosticKind(StrEnum):
         Severity.ERROR,
         "If only the topic's ACLs were revoked, grant them again. Otherwise send any unprocessed "
         "records again from their source, to a topic that matches, and state the loss in "
-        "``ignore_diagnostics`` for one start.",
+        "``ignore_diagnostics``.",
     )
     """A topic of a pattern was deleted or recreated while it had unprocessed records, or while no
     worker was reading it."""

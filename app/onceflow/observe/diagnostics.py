@@ -117,15 +117,16 @@ class DiagnosticReporter:
         meaning: str,
         action: str | None = None,
         code: SourceLine | None = None,
+        subject: str = "",
         **keys: object,
     ) -> None:
         """Log and count a diagnostic, if it is wanted. After an error, nothing more is committed.
 
-        The subject is the ``table``, ``topic``, ``agent`` or ``sink`` in ``keys``. The other keys
-        appear only in the log, so they may hold data of records. ``action`` defaults to the fix
-        in the table of diagnostics, and ``code`` to the declaration of ``table``.
+        ``subject`` defaults to the ``table``, ``topic``, ``agent`` or ``sink`` in ``keys``. The
+        other keys appear only in the log, so they may hold data of records. ``action`` defaults to
+        the fix in the table of diagnostics, and ``code`` to the declaration of ``table``.
         """
-        subject = _get_subject(keys)
+        subject = subject or _get_subject(keys)
         if not self.is_wanted(name, subject):
             return
         self._reported.add((name, subject))

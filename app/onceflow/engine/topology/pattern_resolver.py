@@ -24,6 +24,7 @@ from onceflow.decisions.topic_patterns import (
     is_late_topic,
     is_reserved_topic,
     matches_any,
+    name_loss,
 )
 from onceflow.decisions.upgrade.cutover import STANDALONE_ROLE, UpgradeStage
 from onceflow.engine.clients.offset_backup import OffsetBackup
@@ -207,8 +208,9 @@ class PatternResolver:
         """A deletion is settled once a claim has taken the topic off the stored list."""
         reports, lost = metadata.scan(kinds.PATTERN_PROGRESS).values(), dict[str, str]()
         for name, topic_id in gone.items():
-            is_stated = self.context.diagnostics.is_silenced(
-                DiagnosticKind.PATTERN_RECORDS_LOST, name
+            is_stated = any(
+                self.context.diagnostics.is_silenced(DiagnosticKind.PATTERN_RECORDS_LOST, each)
+                for each in (name, name_loss(name, topic_id))
             )
             own = [e for e in reports if e.topic == name and is_same_topic(e.topic_id, topic_id)]
             if not is_stated and (loss := describe_loss(own)):
@@ -507,7 +509,10 @@ class PatternResolver:
         self._prepare_claim(scan)
         for name, loss in scan.lost.items():
             self.context.diagnostics.report(
-                DiagnosticKind.PATTERN_RECORDS_LOST, topic=name, meaning=loss
+                DiagnosticKind.PATTERN_RECORDS_LOST,
+                subject=name_loss(name, scan.stored[name].topic_id),
+                topic=name,
+                meaning=loss,
             )
 
     def _set_lists(self, topics: Collection[str]) -> None:
