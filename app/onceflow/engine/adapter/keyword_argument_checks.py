@@ -49,7 +49,9 @@ def reject_unknown_arguments(call: str, names: Iterable[str], known: Collection[
 
 def list_constructor_arguments(classes: Iterable[type[object]]) -> set[str]:
     """Return the keyword arguments that the constructors of ``classes`` declare."""
-    return {name for each in classes for name in _list_keyword_names(each.__init__)}
+    # The signature of a built-in function has to be parsed from text, which is slow.
+    constructors = {each.__init__ for each in classes} - {object.__init__}
+    return {name for each in constructors for name in _list_keyword_names(each)}
 
 
 def list_later_bases(app: object) -> tuple[type, ...]:
