@@ -332,6 +332,26 @@ def new_windows_do_not_inherit_a_watermark_in_another_time(shop):
     assert be_refused(shop)
 
 
+def recently(app, *, is_declared):
+    """Use ``relative_to_now()`` in the declaration, or else only in the agent."""
+    recent = app.Table("recent", default=int).tumbling(60, expires=600)
+    recent = recent.relative_to_now() if is_declared else recent
+
+    @app.agent(topic(app, "payments"), name="recent")
+    async def book(stream):
+        async for card, cents in stream.items():
+            recent[card] += cents
+            recent.relative_to_now()[card].value()
+
+
+def added_windows_with_their_own_time_start_empty(shop):
+    shop.deploy(lambda app: (balances(app), hourly(app)))
+    shop.work()
+    shop.deploy(lambda app: (balances(app), hourly(app), recently(app, is_declared=True)))
+    assert list_kinds(plan(shop)) == []
+    shop.work()
+
+
 def joined(app, right="deposits", names=("payments", "deposits", "refunds"), **options):
     tables = [app.Table(each, default=int) for each in names]
     for name, table in zip(("payments", "deposits", "refunds"), tables, strict=True):
@@ -469,6 +489,7 @@ SCENARIOS = {
         a_manifest_of_an_earlier_release_still_gives_a_plan,
         another_event_time_is_refused_until_it_is_accepted,
         new_windows_do_not_inherit_a_watermark_in_another_time,
+        added_windows_with_their_own_time_start_empty,
         a_join_keeps_its_partners,
         a_declared_upgrade_is_told_what_to_rebuild,
         a_subclass_that_is_imported_later_is_no_change,

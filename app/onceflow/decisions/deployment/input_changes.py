@@ -61,11 +61,18 @@ def compare_stream_times(before: ProgramDefinition, now: ProgramDefinition) -> I
 
     They would start from the stream time that the running version has committed.
     """
-    for name, usage in now.tables.items():
+    for name in now.tables:
         old = _find_inherited_times(before, name)
-        for topic, times in usage.fed_with.times.items() if usage.fed_with else ():
+        for topic, times in _find_followed_times(now, name).times.items():
             for each in compare_inputs(name, old, TableInputs({topic: times})):
                 yield each._replace(topic=topic)
+
+
+def _find_followed_times(program: ProgramDefinition, table: str) -> TableInputs:
+    """Return the stream times that a table uses. Windows with ``relative_to()`` use none."""
+    usage = program.tables.get(table)
+    used = usage.fed_with.times if usage and usage.fed_with else {}
+    return TableInputs({n: e for n, e in used.items() if program.stream_times.get(n, e) == e})
 
 
 def _find_inherited_times(program: ProgramDefinition, table: str) -> TableInputs:
@@ -100,8 +107,9 @@ def with_other_inputs(pairing: UpgradeVersionPair) -> UpgradeVersionPair:
     retimed: dict[str, tuple[str, ...]] = {}
     for name, table in standby.tables.items():
         source = resolve_source_table_name(name, table, pairing.names)
-        if active.program and (own := standby.get_table_inputs(name)):
+        if active.program and standby.program:
             inherited = _find_inherited_times(active.program, source)
+            own = _find_followed_times(standby.program, name)
             retimed[name] = _list_retimed_topics(inherited, own)
         if program is None or source not in active.tables:
             continue
