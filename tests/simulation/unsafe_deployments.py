@@ -352,6 +352,17 @@ def added_windows_with_their_own_time_start_empty(shop):
     shop.work()
 
 
+def a_read_relative_to_another_time_is_no_change(shop):
+    shop.deploy(lambda app: (balances(app), recently(app, is_declared=False)))
+    first = shop.start()
+    shop.expect_exact()
+    shop.stop(shop.start(shop.add_machine()))
+    shop.expect_exact()
+    shop.stop(first)
+    assert plan(shop)["changes"] == []
+    shop.work()
+
+
 def joined(app, right="deposits", names=("payments", "deposits", "refunds"), **options):
     tables = [app.Table(each, default=int) for each in names]
     for name, table in zip(("payments", "deposits", "refunds"), tables, strict=True):
@@ -490,6 +501,7 @@ SCENARIOS = {
         another_event_time_is_refused_until_it_is_accepted,
         new_windows_do_not_inherit_a_watermark_in_another_time,
         added_windows_with_their_own_time_start_empty,
+        a_read_relative_to_another_time_is_no_change,
         a_join_keeps_its_partners,
         a_declared_upgrade_is_told_what_to_rebuild,
         a_subclass_that_is_imported_later_is_no_change,

@@ -770,6 +770,14 @@ class StoredTable(TableMapping[K, V]):
         return self.kind.time_source is ExpiryTimeSource.TASK
 
     @cached_property
+    def declared_window_time(self) -> tuple[Any, bool]:
+        """`window_time_function` and `has_window_time_function`, as the worker's start found them.
+
+        An agent or a web view changes both if it calls ``relative_to()`` for one access.
+        """
+        return self.window_time_function, self.has_window_time_function
+
+    @cached_property
     def callback_references(self) -> ObjectsUsedByCode:
         """The objects, such as topics and tables, that the window or timer callback uses."""
         callback = self._on_window_close

@@ -53,7 +53,7 @@ def map_event_times(app: Any, topic: str) -> dict[str, EventTime]:
 
 def find_window_time_source(table: StoredTable) -> Any:
     """Return the field or function of ``relative_to()``; None if windows use the event time."""
-    handler = table.window_time_function
+    handler, _ = table.declared_window_time
     if isinstance(handler, FunctionType) and handler.__module__.startswith("faust."):
         # Faust wraps a field or a fixed time in a function.
         return next(iter(inspect.getclosurevars(handler).nonlocals.values()), handler)
@@ -64,7 +64,8 @@ def _describe_window_time(table: StoredTable) -> EventTime | None:
     source = find_window_time_source(table)
     if source is None:
         return None
-    if not table.has_window_time_function:
+    _, has_function = table.declared_window_time
+    if not has_function:
         return _WALL_CLOCK
     locator = describe_locator(source)
     if not locator.is_function:
