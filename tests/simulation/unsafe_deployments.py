@@ -363,6 +363,30 @@ def a_read_relative_to_another_time_is_no_change(shop):
     shop.work()
 
 
+def a_selection_depends_only_on_the_attributes_that_it_uses(shop):
+    @dataclasses.dataclass
+    class Service:
+        host: str
+        tenant: str
+
+        @property
+        def prefix(self):
+            return self.tenant.encode()
+
+        def select(self, key, _headers):
+            return key.startswith(self.prefix)
+
+    def deploy(service):
+        shop.deploy(lambda app: (balances(app), hourly(app, select=service.select)))
+
+    deploy(Service("pod-1", "card"))
+    shop.work()
+    deploy(Service("pod-2", "card"))
+    assert plan(shop)["changes"] == []
+    deploy(Service("pod-2", "card1"))
+    assert list_kinds(plan(shop, code=1)) == ["selection_changed"]
+
+
 def joined(app, right="deposits", names=("payments", "deposits", "refunds"), **options):
     tables = [app.Table(each, default=int) for each in names]
     for name, table in zip(("payments", "deposits", "refunds"), tables, strict=True):
@@ -502,6 +526,7 @@ SCENARIOS = {
         new_windows_do_not_inherit_a_watermark_in_another_time,
         added_windows_with_their_own_time_start_empty,
         a_read_relative_to_another_time_is_no_change,
+        a_selection_depends_only_on_the_attributes_that_it_uses,
         a_join_keeps_its_partners,
         a_declared_upgrade_is_told_what_to_rebuild,
         a_subclass_that_is_imported_later_is_no_change,

@@ -11,7 +11,7 @@ import dis
 import inspect
 import linecache
 from collections.abc import Iterable, Iterator
-from functools import lru_cache, partial
+from functools import cached_property, lru_cache, partial
 from operator import attrgetter, itemgetter
 from types import CodeType, FunctionType, MethodType
 from typing import Any, Final, cast
@@ -100,9 +100,29 @@ def _iter_arguments(function: Any) -> Iterator[Any]:
         function = function.func
     owner = function.__self__ if isinstance(function, MethodType) else function
     if not isinstance(owner, FunctionType | type):
+        names = _list_used_names(function, type(owner))
+        values = [each for name, each in getattr(owner, "__dict__", {}).items() if name in names]
         # Numbers are left out, as they may be counters.
-        values = getattr(owner, "__dict__", {}).values()
         yield from (each for each in values if not isinstance(each, int))
+
+
+def _list_used_names(method: Any, owner: type) -> set[str]:
+    """Return the names in a method, and in the methods and properties of ``owner`` that it names.
+
+    Other attributes, such as a host name or a release, may differ between starts.
+    """
+    names = set[str]()
+    pending: list[Any] = [_unwrap(method)]
+    for each in pending:
+        if isinstance(each, CodeType):
+            members = [inspect.getattr_static(owner, e, None) for e in {*each.co_names} - names]
+            pending += [*members, *each.co_consts]
+            names.update(each.co_names)
+        elif isinstance(each, FunctionType):
+            pending += [each.__code__, getattr(each, "__wrapped__", None)]
+        elif isinstance(each, property | cached_property):
+            pending.append(each.fget if isinstance(each, property) else each.func)
+    return names
 
 
 def _list_functions(function: Any) -> list[FunctionType]:
