@@ -387,6 +387,27 @@ def a_selection_depends_only_on_the_attributes_that_it_uses(shop):
     assert list_kinds(plan(shop, code=1)) == ["selection_changed"]
 
 
+def new_windows_on_a_pattern_do_not_inherit_another_time(shop):
+    def declare(app, **time):
+        app.Table("minutes", default=int).tumbling(60, grace=1)
+        hours = app.Table("hours", default=int).tumbling(3600, grace=60) if time else None
+
+        @app.agent(app.topic(pattern="pay.*", key_type=str, **time), name="hours")
+        async def book(stream):
+            async for card, cents in stream.items():
+                if hours is not None:
+                    hours[card] += cents
+
+    shop.deploy(declare)
+    shop.start()
+    shop.pay()
+    shop.stop()
+    assert plan(shop)["changes"] == []
+    shop.deploy(partial(declare, time=abs, time_unit="s"))
+    assert list_kinds(plan(shop, code=1)) == ["event_time_changed"]
+    assert be_refused(shop)
+
+
 def joined(app, right="deposits", names=("payments", "deposits", "refunds"), **options):
     tables = [app.Table(each, default=int) for each in names]
     for name, table in zip(("payments", "deposits", "refunds"), tables, strict=True):
@@ -527,6 +548,7 @@ SCENARIOS = {
         added_windows_with_their_own_time_start_empty,
         a_read_relative_to_another_time_is_no_change,
         a_selection_depends_only_on_the_attributes_that_it_uses,
+        new_windows_on_a_pattern_do_not_inherit_another_time,
         a_join_keeps_its_partners,
         a_declared_upgrade_is_told_what_to_rebuild,
         a_subclass_that_is_imported_later_is_no_change,

@@ -210,7 +210,6 @@ class DeploymentReview:
         before, now = self.before, self.program
         changes = [*topology_changes.compare_agents(before, now)]
         changes += topology_changes.compare_options(before, now)
-        changes += compare_stream_times(before, now)
         if topology_changes.list_changed_topics(before, now, self.app_id):
             counts = await self._predict_counts({*before.topics, *now.topics})
             changes += topology_changes.compare_topics(before, now, self.app_id, counts)
@@ -225,6 +224,7 @@ class DeploymentReview:
         ]
         own = {each.repartition_topic for each in topology.patterns.values()}
         changes = [each for each in changes if each.topic not in own]
+        changes += compare_stream_times(before, now)
         return [*changes, *topology_changes.compare_sinks(before, now)]
 
     async def _predict_counts(self, topics: set[str]) -> Mapping[str, int]:
