@@ -408,6 +408,27 @@ def new_windows_on_a_pattern_do_not_inherit_another_time(shop):
     assert be_refused(shop)
 
 
+def a_repartitioned_pattern_keeps_its_selection(shop):
+    def declare(app, **select):
+        spent = app.Table("spent", default=int, partitions=2)
+
+        @app.agent(app.topic(pattern="tenant-.*", key_type=str, **select), name="spent")
+        async def book(stream):
+            async for card, cents in stream.items():
+                spent[card] += cents
+
+    shop.kafka.create_topic("tenant-a", 3)
+    shop.deploy(declare)
+    shop.start()
+    shop.pay("tenant-a")
+    shop.wait(lambda: shop.read("shop-spent-changelog"))
+    shop.stop()
+    assert plan(shop)["changes"] == []
+    shop.deploy(partial(declare, select=lambda key, _: key == b"card0"))
+    assert list_kinds(plan(shop, code=1)) == ["selection_changed"]
+    assert be_refused(shop)
+
+
 def joined(app, right="deposits", names=("payments", "deposits", "refunds"), **options):
     tables = [app.Table(each, default=int) for each in names]
     for name, table in zip(("payments", "deposits", "refunds"), tables, strict=True):
@@ -549,6 +570,7 @@ SCENARIOS = {
         a_read_relative_to_another_time_is_no_change,
         a_selection_depends_only_on_the_attributes_that_it_uses,
         new_windows_on_a_pattern_do_not_inherit_another_time,
+        a_repartitioned_pattern_keeps_its_selection,
         a_join_keeps_its_partners,
         a_declared_upgrade_is_told_what_to_rebuild,
         a_subclass_that_is_imported_later_is_no_change,

@@ -27,6 +27,7 @@ from onceflow.engine.topology.agent_inspection import get_destinations
 from onceflow.engine.topology.expected_edges import is_onceflow_function
 from onceflow.engine.topology.function_description import describe_locator
 from onceflow.engine.topology.table_reads import find_tables_only_read
+from onceflow.ids import PATTERN_REPARTITION_SUFFIX
 
 if TYPE_CHECKING:
     from onceflow.engine.context.worker_context import WorkerContext
@@ -177,7 +178,9 @@ class TableInputsDescriber:
         for name in found:
             for topic in get_destinations(self._agents[name]):
                 is_internal = topic in self._topology.repartition_topics
-                if not is_internal:
+                # If all topics of a pattern are repartitioned, its agent reads no other topic.
+                is_pattern = not of_times and topic.endswith(PATTERN_REPARTITION_SUFFIX)
+                if is_pattern or not is_internal:
                     yield name, topic
                 if is_internal or (of_times and topic not in timed):
                     found += sorted(self._find_agents(self._senders[topic]).difference(found))
