@@ -429,6 +429,24 @@ def a_repartitioned_pattern_keeps_its_selection(shop):
     assert be_refused(shop)
 
 
+def a_pattern_hides_no_internal_topic(shop):
+    def declare(app, name):
+        grouped(app, name)
+
+        @app.agent(app.topic(pattern="shop-.*"), name="audit")
+        async def audit(stream):
+            async for _ in stream:
+                pass
+
+    shop.deploy(partial(declare, name="amount"))
+    shop.start()
+    shop.pay()
+    assert plan(shop)["changes"] == []
+    shop.deploy(partial(declare, name="cents"))
+    assert list_kinds(plan(shop, code=1)) == ["internal_topic_removed", "topic_added"]
+    assert be_refused(shop, shop.add_machine())
+
+
 def joined(app, right="deposits", names=("payments", "deposits", "refunds"), **options):
     tables = [app.Table(each, default=int) for each in names]
     for name, table in zip(("payments", "deposits", "refunds"), tables, strict=True):
@@ -571,6 +589,7 @@ SCENARIOS = {
         a_selection_depends_only_on_the_attributes_that_it_uses,
         new_windows_on_a_pattern_do_not_inherit_another_time,
         a_repartitioned_pattern_keeps_its_selection,
+        a_pattern_hides_no_internal_topic,
         a_join_keeps_its_partners,
         a_declared_upgrade_is_told_what_to_rebuild,
         a_subclass_that_is_imported_later_is_no_change,

@@ -34,7 +34,7 @@ from onceflow.decisions.deployment.state_changes import (
     may_undo_growth,
     omit_regrouping,
 )
-from onceflow.decisions.topic_patterns import matches_any
+from onceflow.decisions.topic_patterns import find_internal_suffix, matches_any
 from onceflow.decisions.upgrade.table_manifest import (
     RECORD_KEY,
     Manifest,
@@ -215,10 +215,13 @@ class DeploymentReview:
             changes += topology_changes.compare_topics(before, now, self.app_id, counts)
         # Running workers adopt the topics of their patterns themselves.
         patterns, topology = self._metadata.get(kinds.PATTERNS), self._components.context.topology
+        uses = (*before.topics.items(), *now.topics.items())
+        internal = {e for e, use in uses if use is not TopicUse.INPUT and find_internal_suffix(e)}
         changes = [
             each
             for each in changes
             if not (each.topic and matches_any(patterns, each.topic))
+            or each.topic in internal
             or each.topic.endswith(PATTERN_SUFFIX)
             or not topology.find_patterns(each.topic)
         ]
