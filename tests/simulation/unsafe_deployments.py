@@ -291,6 +291,38 @@ def a_manifest_of_an_earlier_release_still_gives_a_plan(shop):
     assert list_kinds(plan(shop)) == ["topic_added", "input_removed"]
 
 
+def a_key_that_was_described_under_another_python_is_no_change(shop):
+    """Python 3.12 and 3.13 hide a returned constant from the description."""
+
+    def declare(app, key):
+        balance = app.Table("balance", default=int)
+
+        @app.agent(topic(app, "payments"), name="payments")
+        async def book(stream):
+            async for cents in stream.group_by(key, name="size"):
+                balance[key(cents)] += 1
+
+    def by_size(cents):
+        if cents.real:
+            return str(cents)
+        return "unknown"
+
+    def store(manifest):
+        usage = manifest.program.tables["balance"]
+        assert usage.keys == {"payments": "real, unknown"}
+        usage = replace(usage, keys={"payments": "real"}, fed_with=None, returned=())
+        return real(replace(manifest, program=replace(manifest.program, tables={"balance": usage})))
+
+    real = blocking_transaction_calls.build_manifest_record
+    shop._patch.setattr(blocking_transaction_calls, "build_manifest_record", store)
+    shop.deploy(partial(declare, key=by_size))
+    shop.pay()
+    shop.stop(shop.start())
+    assert list_kinds(plan(shop)) == []
+    shop.deploy(partial(declare, key=lambda cents: str(cents.real + cents.imag) or "unknown"))
+    assert list_kinds(plan(shop, code=1)) == ["partitioning_changed"]
+
+
 def hourly(app, **time):
     hours = app.Table("hours", default=int).tumbling(3600, grace=60)
 
@@ -582,6 +614,7 @@ SCENARIOS = {
         a_reset_that_keeps_tables_hides_no_change,
         a_restore_with_the_new_code_hides_no_change,
         a_manifest_of_an_earlier_release_still_gives_a_plan,
+        a_key_that_was_described_under_another_python_is_no_change,
         another_event_time_is_refused_until_it_is_accepted,
         new_windows_do_not_inherit_a_watermark_in_another_time,
         added_windows_with_their_own_time_start_empty,

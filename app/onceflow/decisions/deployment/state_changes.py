@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from datetime import UTC, datetime
 from typing import Final, NamedTuple
 
@@ -180,7 +180,8 @@ def _compare_table(old: TableVersion, new: TableVersion) -> Iterator[Change]:
         f"{e} {now[e]} instead of {was[e]}" for e in now if was.get(e, now[e]) != now[e]
     ]:
         yield Change(ChangeKind.RETENTION_CHANGED, new.name, ", ".join(changed))
-    if detail := _compare_keys(old.usage.keys, new.usage.keys):
+    uncertain = new.usage.returned if old.usage.fed_with is None else ()
+    if detail := _compare_keys(*(_omit_names(each.usage.keys, uncertain) for each in (old, new))):
         detail = detail.replace(_SAME_KEY, "a group_by() of the record key")
         yield Change(ChangeKind.PARTITIONING_CHANGED, new.owner, f"it is partitioned by {detail}")
     elif detail := _compare_keys(old.usage.key_types, new.usage.key_types):
@@ -218,6 +219,17 @@ def _describe_retention(table: TableVersion) -> dict[str, str]:
         "retention": table.usage.retention,
     }
     return {name: each for name, each in found.items() if each}
+
+
+def _omit_names(keys: Mapping[str, str], omitted: Collection[str]) -> Mapping[str, str]:
+    """Take names out of the descriptions of keys, such as "city, country or shop"."""
+
+    def shorten(key: str) -> str:
+        return ", ".join(each for each in key.split(", ") if each not in omitted) or COMPUTED_KEY
+
+    if not omitted:
+        return keys
+    return {n: " or ".join(sorted({*map(shorten, e.split(" or "))})) for n, e in keys.items()}
 
 
 def _compare_keys(before: Mapping[str, str], now: Mapping[str, str]) -> str:

@@ -197,6 +197,8 @@ class TableUsage(Struct, frozen=True, omit_defaults=True):
             ``value_type`` is a Faust model reads every entry as that one.
         readers: For the state of a join, the user's agents that read its results.
         fed_with: None in a manifest whose format version is below 6.
+        returned: The names in ``keys`` that key functions return as constants. Manifests that were
+            written under Python 3.12 or 3.13 lack them, as those compile a return differently.
     """
 
     inputs: tuple[str, ...] = ()
@@ -211,6 +213,7 @@ class TableUsage(Struct, frozen=True, omit_defaults=True):
     needs_model: bool = False
     readers: tuple[str, ...] = ()
     fed_with: TableInputs | None = None
+    returned: tuple[str, ...] = ()
 
 
 class TableRecord(Struct, frozen=True, omit_defaults=True):

@@ -30,7 +30,11 @@ from faust.types.tables import WindowWrapperT
 
 from onceflow.decisions.upgrade.table_manifest import Locator
 from onceflow.engine.topology.function_description import describe_locator
-from onceflow.engine.topology.grouping_keys import describe_grouping_key, describe_key_code
+from onceflow.engine.topology.grouping_keys import (
+    describe_grouping_key,
+    describe_key_code,
+    find_returned_names,
+)
 
 _FUNCTIONS_MAX = 500
 """The maximum number of functions and objects to inspect when searching an agent for topics.
@@ -89,6 +93,7 @@ class ObjectsUsedByCode:
         objects: The objects that the code refers to by name, without duplicates.
         groupings: The ``group_by`` calls whose repartition topic could be determined from the code.
         grouping_keys: The key of each ``group_by`` call; see `describe_grouping_key`.
+        returned_names: See `TableUsage.returned`.
         has_unknown_groups: Whether the repartition topic of any ``group_by`` call could not be
             determined.
         may_change_partitions: Whether the code calls ``group_by`` or ``through``.
@@ -101,6 +106,7 @@ class ObjectsUsedByCode:
     objects: list[Any] = field(default_factory=list[Any])
     groupings: list[GroupByCall] = field(default_factory=list[GroupByCall])
     grouping_keys: list[str] = field(default_factory=list[str])
+    returned_names: set[str] = field(default_factory=set[str])
     has_unknown_groups: bool = False
     may_change_partitions: bool = False
     may_feed_others: bool = False
@@ -278,9 +284,7 @@ def _collect_group_by_calls(
 
 def _parse_group_by_call(call: ast.Call, known: dict[str, Any], found: ObjectsUsedByCode) -> None:
     keywords = {each.arg: each.value for each in call.keywords}
-    found.grouping_keys.append(
-        _describe_key(call.args[0] if call.args else keywords.get("key"), known)
-    )
+    _add_key(call.args[0] if call.args else keywords.get("key"), known, found)
     # Keywords without a name are those of ``**options``.
     found.may_feed_others |= not keywords.keys().isdisjoint({"topic", None})
     if "topic" in keywords:
@@ -300,11 +304,15 @@ def _parse_group_by_call(call: ast.Call, known: dict[str, Any], found: ObjectsUs
         found.groupings.append(grouping)
 
 
-def _describe_key(node: ast.expr | None, known: dict[str, Any]) -> str:
+def _add_key(node: ast.expr | None, known: dict[str, Any], found: ObjectsUsedByCode) -> None:
+    code = None
     if isinstance(node, ast.Lambda | ast.Call):
         with suppress(SyntaxError):  # An await cannot be compiled on its own.
-            return describe_key_code(compile(ast.Expression(node), "<key>", "eval"), known)
-    return describe_grouping_key(_evaluate_constant(node, known))
+            code = compile(ast.Expression(node), "<key>", "eval")
+    key = code or _evaluate_constant(node, known)
+    described = describe_key_code(code, known) if code else describe_grouping_key(key)
+    found.grouping_keys.append(described)
+    found.returned_names |= find_returned_names(key)
 
 
 def find_deduplicate_call(function: Any) -> DeduplicateCall | None:

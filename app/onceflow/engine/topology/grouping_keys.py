@@ -10,6 +10,7 @@ import dis
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from itertools import pairwise
 from operator import attrgetter, itemgetter
 from types import CodeType, FunctionType
 from typing import Any, Final, cast
@@ -38,6 +39,20 @@ def describe_grouping_key(key: Any) -> str:
 def describe_key_code(code: CodeType, scope: Mapping[str, object]) -> str:
     """Like `describe_grouping_key`, for the code of a function with the variables ``scope``."""
     return _join_names(_iter_loaded_texts(code, scope))
+
+
+def find_returned_names(key: object) -> set[str]:
+    """Return the names in the constants that a key's function or code returns, as in "unknown"."""
+    code = key.__code__ if isinstance(key, FunctionType) else key
+    if not isinstance(code, CodeType):
+        return set()
+    texts = [
+        each.argval
+        for each, following in pairwise(dis.get_instructions(code))
+        if each.opname == "LOAD_CONST" and following.opname == "RETURN_VALUE"
+    ]
+    names = {name for each in texts if isinstance(each, str) for name in _NAME.findall(each)}
+    return names.union(*map(find_returned_names, code.co_consts))
 
 
 def _iter_loaded_texts(code: CodeType, scope: Mapping[str, object]) -> Iterator[str]:

@@ -23,7 +23,7 @@ from onceflow.engine.clients.topic_creation import PENDING_SUFFIX, outbox_topic_
 from onceflow.engine.stores.table_base import StoredTable
 from onceflow.engine.topology.agent_inspection import get_destinations, get_topic_names
 from onceflow.engine.topology.expected_edges import is_onceflow_function
-from onceflow.engine.topology.grouping_keys import describe_grouping_key
+from onceflow.engine.topology.grouping_keys import describe_grouping_key, find_returned_names
 from onceflow.engine.upgrade.declared_options import describe_options
 from onceflow.engine.upgrade.manifest import get_json_type_name, map_value_fields
 from onceflow.engine.upgrade.table_inputs import TableInputsDescriber
@@ -98,6 +98,10 @@ class _TableDescriber:
         self._users: dict[str, set[str]] = {}
         self._sources: dict[str, set[str]] = {}
         self._grouped_by: dict[str, str] = {}
+        self._returned = set[str]().union(
+            *(each.referenced_objects.returned_names for each in self._agents.values()),
+            *(find_returned_names(each[0]) for each in graph.groupings.values()),
+        )
         self._sends = [(e.processor, e.target) for e in edges if e.access is Access.SENDS]
         for processor, access, target in edges:
             name = processor.removeprefix(AGENT)
@@ -143,6 +147,7 @@ class _TableDescriber:
             isinstance(table, StoredTable) and not _get_model_namespace(table.value_type),
             self._list_readers({n for n, e in agents.items() if is_onceflow_function(e.fun)}),
             self._inputs.describe(table),
+            tuple(sorted(e for e in self._returned if any(e in key for key in keys.values()))),
         )
 
     def _list_readers(self, senders: set[str]) -> tuple[str, ...]:
