@@ -38,6 +38,7 @@ from onceflow.operate.reset.planning import (
     plan_reset,
 )
 from onceflow.operate.reset.rescaled_input import block_reset_if_input_is_misread
+from onceflow.operate.shared_topics import select_shared_topics
 from onceflow.operate.stopped_app.lockout_plan import TableResetMode
 from onceflow.operate.stopped_app.state import StoppedAppState
 from onceflow.operate.upgrade.dead_letter_impact import add_version_effects_to_reset_plan
@@ -60,7 +61,8 @@ async def review_reset(
     runtime, state = get_runtime(app), await collect_app_state(app, request, in_doubt)
     search, given = RecordSearch(runtime.clients.config), request
     plan = plan_reset(app.conf.id, request, state)
-    request = await asyncio.to_thread(skip_own_results, search, plan, request, state)
+    shared = await select_shared_topics(runtime, plan.again.read_twice)
+    request = await asyncio.to_thread(skip_own_results, search, plan, request, state, shared)
     plan = plan_reset(app.conf.id, request, state)
     plan, replayed = await add_version_effects_to_reset_plan(runtime, plan, state)
     plan = await block_reset_if_kept_tables_are_lost(app, plan, state)

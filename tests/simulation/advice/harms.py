@@ -10,12 +10,13 @@ from functools import partial
 
 import faust
 
+import onceflow
 from onceflow.simulation.sinks import SimulatedDatabase
 from onceflow.sinks import SQLite
 from simulation.advice.imports import JAVA, OPENING, export
 from simulation.advice.refusals import RESET
 from simulation.advice.restores import refuse, relay, save
-from simulation.advice.shop import CARDS, balances, follows, topic
+from simulation.advice.shop import CARDS, CONFIG, balances, follows, topic
 
 KEEP = f"{RESET} --keep-tables --to kept"
 
@@ -93,6 +94,53 @@ def reset_with_a_topic_between_agents(shop):
     shop.expected -= foreign
     shop.stop(shop.start())
     assert dict(shop.read("totals")) == shop.expected
+
+
+def make_other_app(*, is_writer, **settings):
+    """Return an application that also reads the topic between the shop's agents."""
+    app = onceflow.App(
+        "bonus", broker=f"onceflow://{CONFIG.bootstrap_servers}", topic_partitions=2, **settings
+    )
+    between, last = topic(app, "deposits"), app.Table("last")
+
+    async def grant(stream):
+        async for key, cents in stream.items():
+            await between.send(key=key, value=cents // 10)
+
+    @app.agent(between, name="store")
+    async def store(stream):
+        async for key, value in stream.items():
+            last[key] = value
+
+    if is_writer:
+        app.agent(topic(app, "payments"), name="grant")(grant)
+    return app
+
+
+def share_a_topic_between_agents(shop, *, is_writer):
+    """Return a reset and a restore, after both applications have run."""
+    shop.deploy(partial(relay, is_internal=False))
+    shop.work()
+    restore = save(shop)
+    other = shop.simulation.add_worker(partial(make_other_app, is_writer=is_writer))
+    other.start()
+    shop.start()
+    shop.pay()
+    shop.stop(other)
+    shop.stop()
+    return RESET, restore
+
+
+@follows("If no other producer writes", "both writes and reads")
+def another_application_writes_results_of_the_same_input(shop):
+    for command in share_a_topic_between_agents(shop, is_writer=True):
+        assert "--at-end deposits" in refuse(shop, command)
+
+
+@follows()
+def another_application_only_reads_the_results(shop):
+    for command in share_a_topic_between_agents(shop, is_writer=False):
+        shop.run(command.removesuffix(" --execute"))
 
 
 def with_ledger(app, ledger):

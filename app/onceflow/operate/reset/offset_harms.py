@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import replace
 
 from onceflow.decisions.harms import Harm, HarmName
@@ -14,13 +14,20 @@ from onceflow.operate.stopped_app.state import StoppedAppState
 
 
 def skip_own_results(
-    search: RecordSearch, plan: ResetPlan, request: ResetRequest, state: StoppedAppState
+    search: RecordSearch,
+    plan: ResetPlan,
+    request: ResetRequest,
+    state: StoppedAppState,
+    shared: Collection[str],
 ) -> ResetRequest:
-    """Add ``--at-end`` for each topic that provably has only results that will be sent again."""
+    """Add ``--at-end`` for each topic that provably has only results that will be sent again.
+
+    ``shared`` has the topics that other applications may write.
+    """
     if not request.recomputes_everything or request.offsets:
         return request
     sources = [each for each in state.bounds if each.topic not in request.at_end]
-    own = set(plan.again.read_twice)
+    own = set(plan.again.read_twice).difference(shared)
     for partition, _, after in plan.moves:
         low, high, _ = state.bounds[partition]
         others = [each for each in sources if each.topic != partition.topic]

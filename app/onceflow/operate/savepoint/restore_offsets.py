@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import closing
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from onceflow.decisions.commit.offset_metadata_codec import CommittedOffset, parse_marker
@@ -29,6 +29,7 @@ from onceflow.operate.savepoint.anchors import (
 )
 from onceflow.operate.savepoint.manifest import InputKind, SavedInput
 from onceflow.operate.savepoint.restore_plan import OffsetSource, RestoredInput, RestorePlan
+from onceflow.operate.shared_topics import select_shared_topics
 from onceflow.operate.stopped_app.guards import RESTORE_GUARD
 
 if TYPE_CHECKING:
@@ -43,6 +44,7 @@ class StartOffsetChooser:
     plan: RestorePlan
     pool: ReaderPool
     report: PrintLine
+    _is_shared: dict[str, bool] = field(default_factory=dict[str, bool])
 
     async def choose(self) -> ResetRequest:
         """Return the request of a reset to the chosen offsets."""
@@ -187,6 +189,8 @@ class StartOffsetChooser:
         is_unfinished = any(each.startswith(RESTORE_GUARD) for each in plan.state.guards)
         if is_unfinished and not await self._has_records(partition, start, saved):
             return True
+        if await self._has_other_writer(partition.topic):
+            return False
         inputs = [each.partition for each in plan.savepoint.manifest.inputs]
         sources = [
             e for e in inputs if plan.topics.get(e.topic, partition.topic) != partition.topic
@@ -194,6 +198,13 @@ class StartOffsetChooser:
         offsets = range(start, plan.state.bounds[partition].high)
         search = RecordSearch(self.runtime.clients.config)
         return await asyncio.to_thread(search.has_only_results, partition, offsets, sources)
+
+    async def _has_other_writer(self, topic: str) -> bool:
+        if topic not in self._is_shared:
+            saved_id = self.plan.savepoint.manifest.app_id
+            shared = await select_shared_topics(self.runtime, [topic], saved_id)
+            self._is_shared[topic] = topic in shared
+        return self._is_shared[topic]
 
     async def _has_records(
         self, partition: Partition, start: int, ignored: SavedInput | None
