@@ -210,6 +210,9 @@ class _LateRedriveChecker:
 
     def __post_init__(self) -> None:
         self.find_thresholds_ms = cache(self._find_thresholds_ms)
+        self._find_highest_threshold_ms = cache(self._find_highest_threshold_ms)
+        self._combine_upstream = cache(self._combine_upstream)
+        self._find_upstream_newest_ms = cache(self._find_upstream_newest_ms)
 
     def _find_thresholds_ms(self, agents: frozenset[str], at: Partition) -> dict[str, float]:
         """Return the thresholds for a record that ``agents`` receive from the partition ``at``."""
@@ -219,15 +222,20 @@ class _LateRedriveChecker:
         for name, source in sorted(self.sources.items()):
             if f"table:{name}" not in reached or self._is_past_deduplication(source, nodes, at):
                 continue
-            count = self.counts.get(source.changelog_topic_name, 0)
             # A record that is repartitioned on the way could reach any partition.
-            numbers = [at.number] if self._is_direct(name, nodes, at.topic) else range(count)
-            topics = [e for e in _find_feeding_topics(name, self.edges) if self.counts[e] == count]
-            found[name] = max(
-                (self._find_threshold_ms(source, topics, each, at.topic) for each in numbers),
-                default=-inf,
-            )
+            number = at.number if self._is_direct(name, nodes, at.topic) else None
+            found[name] = self._find_highest_threshold_ms(name, number, at.topic)
         return found
+
+    def _find_highest_threshold_ms(self, table: str, number: int | None, topic: str) -> float:
+        """A ``number`` of None stands for all partitions of the table."""
+        source = self.sources[table]
+        count = self.counts.get(source.changelog_topic_name, 0)
+        numbers = range(count) if number is None else [number]
+        topics = [e for e in _find_feeding_topics(table, self.edges) if self.counts[e] == count]
+        return max(
+            (self._find_threshold_ms(source, topics, each, topic) for each in numbers), default=-inf
+        )
 
     def _is_past_deduplication(self, source: Any, agents: Collection[str], at: Partition) -> bool:
         if not isinstance(source, DeduplicationTable) or not self._list_users(source.name, agents):
@@ -255,8 +263,8 @@ class _LateRedriveChecker:
         if source.follows_clock:
             clock_ms = self._combine(inputs, replayed_topic)
         else:
-            inputs += [partition for each in topics for partition in self._list_upstream(each)]
-            newest_ms = (self.times[each].newest_ms for each in inputs if each in self.times)
+            newest_ms = [self.times[each].newest_ms for each in inputs if each in self.times]
+            newest_ms += map(self._find_upstream_newest_ms, topics)
             clock_ms = max(filter(None, newest_ms), default=None)
         if clock_ms is None:
             return -inf
@@ -268,6 +276,13 @@ class _LateRedriveChecker:
     def _list_upstream(self, topic: str) -> list[Partition]:
         inputs = self.paths.find_inputs(topic)
         return [each for each in self.times if each.topic in inputs]
+
+    def _find_upstream_newest_ms(self, topic: str) -> int | None:
+        newest_ms = (self.times[each].newest_ms for each in self._list_upstream(topic))
+        return max(filter(None, newest_ms), default=None)
+
+    def _combine_upstream(self, topic: str, replayed_topic: str) -> int | None:
+        return self._combine(self._list_upstream(topic), replayed_topic)
 
     def _combine(self, inputs: Iterable[Partition], replayed_topic: str) -> int | None:
         """Return the lowest watermark among the partitions that can hold a table back."""
@@ -282,7 +297,7 @@ class _LateRedriveChecker:
         if partition.topic == replayed_topic:
             # A worker that starts later finds the replayed record, so this partition is not idle.
             return times.idle_ms if times.is_owned else times.watermark_ms
-        upstream_ms = self._combine(self._list_upstream(partition.topic), replayed_topic)
+        upstream_ms = self._combine_upstream(partition.topic, replayed_topic)
         return max_ignoring_none(times.idle_ms, upstream_ms)
 
 
