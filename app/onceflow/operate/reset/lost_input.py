@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator, Mapping
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from enum import StrEnum
 from typing import Final, NamedTuple
 
@@ -84,14 +85,18 @@ def iter_lost_input(
     used = {edge.end for edge in edges}
     emptied = {f"table:{each.table}": each.table for each in plan.changelogs}
     deleted = _find_deleted_matches(plan.app_id, state)
+    partitions = _group_partitions(state)
     for topic in sorted({*state.topology.read_topics, *deleted} - state.between - request.at_end):
         starts = [f"topic:{each}" for each in (topic, *deleted.get(topic, ()))]
         # If inspection has found no user of a table, any input may have built it.
         fed = find_reachable_nodes(starts, edges) | (emptied.keys() - used)
         tables = [table for node, table in emptied.items() if node in fed]
         if tables and not topic.endswith(REPARTITION_SUFFIX):
-            is_deleted = topic in deleted
-            cause = InputLossCause.RECREATED if is_deleted else _find_cause(search, topic, state)
+            cause = (
+                InputLossCause.RECREATED
+                if topic in deleted
+                else _find_cause(search, topic, partitions[topic], state)
+            )
             if cause:
                 yield LostInput(topic, cause, tables)
 
@@ -129,12 +134,25 @@ def _find_deleted_matches(app_id: str, state: StoppedAppState) -> dict[str, list
     return found
 
 
-def _find_cause(search: RecordSearch, topic: str, state: StoppedAppState) -> InputLossCause | None:
-    backups = {p: at for p, at in state.metadata.scan(kinds.POSITION).items() if p.topic == topic}
-    topic_id = state.topic_ids.get(topic, "")
+def _group_partitions(state: StoppedAppState) -> defaultdict[str, list[Partition]]:
+    """Return the partitions of each topic that exist, or that have an offset backup."""
+    backups = state.metadata.scan(kinds.POSITION)
+    present = {
+        each
+        for each, at in backups.items()
+        if is_same_topic(at.topic_id, state.topic_ids.get(each.topic, ""))
+    }
+    topics = {each.topic for each in present}
+    found = defaultdict[str, list[Partition]](list)
     # A reset leaves the backups of the further partitions that an earlier topic had.
-    present = [each for each, at in backups.items() if is_same_topic(at.topic_id, topic_id)]
-    partitions = [each for each in (*(present or backups), *state.bounds) if each.topic == topic]
+    for each in (*(e for e in backups if e in present or e.topic not in topics), *state.bounds):
+        found[each.topic].append(each)
+    return found
+
+
+def _find_cause(
+    search: RecordSearch, topic: str, partitions: Collection[Partition], state: StoppedAppState
+) -> InputLossCause | None:
     if any(each in state.made_again or each not in state.bounds for each in partitions):
         return InputLossCause.RECREATED
     read = {each: offsets for each in partitions if (offsets := _find_read_offsets(each, state))}

@@ -29,12 +29,12 @@ def skip_own_results(
     sources = [each for each in state.bounds if each.topic not in request.at_end]
     own = set(plan.again.read_twice).difference(shared)
     for partition, _, after in plan.moves:
+        if partition.topic not in own:
+            continue
         low, high, _ = state.bounds[partition]
         others = [each for each in sources if each.topic != partition.topic]
         # Nothing shows who has written the records that have expired.
-        if partition.topic in own and (
-            0 < low == after or not search.has_only_results(partition, range(after, high), others)
-        ):
+        if 0 < low == after or not search.has_only_results(partition, range(after, high), others):
             own.remove(partition.topic)
     return replace(request, at_end=request.at_end | own)
 
