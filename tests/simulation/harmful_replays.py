@@ -244,6 +244,14 @@ def an_agent_that_only_reads_is_not_superseded(shop):
     assert replay(shop) == ["ready"]
 
 
+@scenario(compacted=("compact", "superseded"), plain=("delete", "ready"))
+def an_agent_without_state_writes_a_topic(shop, policy, status):
+    shop.recreate("totals", **{"cleanup.policy": policy})
+    run(shop, with_lookups)
+    send(shop, "ann=Köln!", "ann=Paris", "bob=Rom!")
+    assert replay(shop) == [status, "ready"]
+
+
 @scenario()
 def later_records_have_expired(shop):
     run(shop, addresses)

@@ -29,6 +29,7 @@ class ReplayPath(NamedTuple):
         has_upserts: Whether they may reach a sink with a key. It is true if their code is unknown.
         is_rekeyed: Whether they get another key on the way.
         peers: The other topics whose records write the same state, each with those writers.
+        outputs: The topics to which they may be sent, or their results.
     """
 
     agents: frozenset[str] = frozenset()
@@ -37,6 +38,7 @@ class ReplayPath(NamedTuple):
     has_upserts: bool = True
     is_rekeyed: bool = False
     peers: Mapping[str, frozenset[str]] = {}
+    outputs: frozenset[str] = frozenset()
 
 
 class ReplayPaths:
@@ -104,6 +106,7 @@ class ReplayPaths:
             any(isinstance(each, tuple) for each in written),
             any(self._changes_key(each, topic) for each in reached),
             self._find_peers(topic, topics, written),
+            frozenset(topics),
         )
 
     def _find_peers(

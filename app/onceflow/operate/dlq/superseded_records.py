@@ -1,8 +1,8 @@
 """Finds the dead letters whose replay could replace a newer value.
 
 A replayed record arrives after the records that followed its original. That matters if it writes a
-table or a sink with a key, and if its topic is compacted. It is then *superseded* by any later
-record of its key that has another value, with these refinements:
+table, a sink with a key or a compacted topic, and if its own topic is compacted. It is then
+*superseded* by any later record of its key that has another value, with these refinements:
 
 - A record on which the same agents failed has had no effect, and does not count.
 - A replayed copy counts at the position of its original.
@@ -135,6 +135,7 @@ class SupersededSearch:
 
     async def run(self, candidates: Sequence[Candidate]) -> SupersededReport:
         with closing(KafkaAdmin(self.dlq.config)) as admin:
+            candidates = await self._mark_writers_of_compacted_topics(admin, candidates)
             await self._describe_topics(admin, candidates)
             await asyncio.to_thread(self._ask_all, candidates)
             starts = await self._find_starts(admin)
@@ -146,6 +147,21 @@ class SupersededSearch:
                 self._report.unknown.update(each.place for each in self._questions[partition])
         self._report.unknown.difference_update(self._report.superseded)
         return self._report
+
+    async def _mark_writers_of_compacted_topics(
+        self, admin: KafkaAdmin, candidates: Sequence[Candidate]
+    ) -> list[Candidate]:
+        """A compacted topic keeps the last value of each key, as a table does."""
+        outputs = [self.paths.find(each.letter).outputs for each in candidates]
+        configs: Mapping[str, Mapping[str, str]] = {}
+        with suppress(ConfigError):  # Commands also run without the ACLs for output topics.
+            if names := set[str]().union(*outputs):
+                configs = await admin.fetch_topic_configs(await admin.describe_topics(names))
+        compacted = {n for n, at in configs.items() if "compact" in at.get("cleanup.policy", "")}
+        return [
+            each if compacted.isdisjoint(topics) else each._replace(writes_state=True)
+            for each, topics in zip(candidates, outputs, strict=True)
+        ]
 
     async def _describe_topics(self, admin: KafkaAdmin, candidates: Iterable[Candidate]) -> None:
         own = {each.letter.origin.topic for each in candidates if each.letter.origin}
