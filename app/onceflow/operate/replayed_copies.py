@@ -37,7 +37,9 @@ async def find_separated_copies(
             if skips_copies or each.offset >= state.bounds[each.source].low:
                 number, offset = each.place
                 originals[f"{dead_letter_topic_name(version)}/{number}/{offset}".encode()] = each
-    found = await asyncio.to_thread(list, _iter_copies(runtime, plan, state, originals))
+    found = await asyncio.to_thread(
+        list, _iter_copies(runtime, plan, state, originals, skips_copies=skips_copies)
+    )
     if not found:
         return []
     original, place = found[0]
@@ -60,11 +62,16 @@ def _iter_copies(
     plan: LockoutPlan,
     state: StoppedAppState,
     originals: Mapping[bytes, DeadLetterLocation],
+    *,
+    skips_copies: bool,
 ) -> Iterator[tuple[DeadLetterLocation, str]]:
-    """Read the input that is processed again; after a rescale, a copy can be in any partition."""
+    """Read the input that is processed again; after a rescale, a copy can be in any partition.
+
+    Agents that skip copies also skip those that they have not reached yet.
+    """
     topics = {each.source.topic for each in originals.values()}
     for partition, before, after in plan.moves:
-        until = state.bounds[partition].high if before is None else before
+        until = state.bounds[partition].high if before is None or skips_copies else before
         if partition.topic not in topics or not 0 <= after < until:
             continue
         for runs, _ in read_to_end(runtime.clients.config, partition, after, until=until):

@@ -30,7 +30,11 @@ from onceflow.operate.reset.lost_input import (
     iter_edit_harms,
     iter_lost_input,
 )
-from onceflow.operate.reset.offset_harms import iter_offset_harms, may_reach_table, skip_own_results
+from onceflow.operate.reset.offset_harms import (
+    find_topics_of_results,
+    iter_offset_harms,
+    may_reach_table,
+)
 from onceflow.operate.reset.planning import (
     ResetPlan,
     ResetRequest,
@@ -61,8 +65,9 @@ async def review_reset(
     runtime, state = get_runtime(app), await collect_app_state(app, request, in_doubt)
     search, given = RecordSearch(runtime.clients.config), request
     plan = plan_reset(app.conf.id, request, state)
-    shared = await select_shared_topics(runtime, plan.again.read_twice)
-    request = await asyncio.to_thread(skip_own_results, search, plan, request, state, shared)
+    results = await asyncio.to_thread(find_topics_of_results, search, plan, request, state)
+    results -= await select_shared_topics(runtime, results)
+    request = replace(request, at_end=request.at_end | results)
     plan = plan_reset(app.conf.id, request, state)
     plan, replayed = await add_version_effects_to_reset_plan(runtime, plan, state)
     plan = await block_reset_if_kept_tables_are_lost(app, plan, state)

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping
-from dataclasses import replace
+from collections.abc import Iterator, Mapping
 
 from onceflow.decisions.harms import Harm, HarmName
 from onceflow.engine.runtime.topology_description import EdgeKind, find_reachable_nodes
@@ -13,21 +12,14 @@ from onceflow.operate.reset.planning import ResetPlan, ResetRequest
 from onceflow.operate.stopped_app.state import StoppedAppState
 
 
-def skip_own_results(
-    search: RecordSearch,
-    plan: ResetPlan,
-    request: ResetRequest,
-    state: StoppedAppState,
-    shared: Collection[str],
-) -> ResetRequest:
-    """Add ``--at-end`` for each topic that provably has only results that will be sent again.
-
-    ``shared`` has the topics that other applications may write.
-    """
+def find_topics_of_results(
+    search: RecordSearch, plan: ResetPlan, request: ResetRequest, state: StoppedAppState
+) -> set[str]:
+    """Return the topics that provably have only results of the input that is read again."""
     if not request.recomputes_everything or request.offsets:
-        return request
+        return set()
     sources = [each for each in state.bounds if each.topic not in request.at_end]
-    own = set(plan.again.read_twice).difference(shared)
+    own = set(plan.again.read_twice)
     for partition, _, after in plan.moves:
         if partition.topic not in own:
             continue
@@ -36,7 +28,7 @@ def skip_own_results(
         # Nothing shows who has written the records that have expired.
         if 0 < low == after or not search.has_only_results(partition, range(after, high), others):
             own.remove(partition.topic)
-    return replace(request, at_end=request.at_end | own)
+    return own
 
 
 def iter_offset_harms(

@@ -189,15 +189,14 @@ class StartOffsetChooser:
         is_unfinished = any(each.startswith(RESTORE_GUARD) for each in plan.state.guards)
         if is_unfinished and not await self._has_records(partition, start, saved):
             return True
-        if await self._has_other_writer(partition.topic):
-            return False
         inputs = [each.partition for each in plan.savepoint.manifest.inputs]
         sources = [
             e for e in inputs if plan.topics.get(e.topic, partition.topic) != partition.topic
         ]
         offsets = range(start, plan.state.bounds[partition].high)
         search = RecordSearch(self.runtime.clients.config)
-        return await asyncio.to_thread(search.has_only_results, partition, offsets, sources)
+        has_results = await asyncio.to_thread(search.has_only_results, partition, offsets, sources)
+        return has_results and not await self._has_other_writer(partition.topic)
 
     async def _has_other_writer(self, topic: str) -> bool:
         if topic not in self._is_shared:
