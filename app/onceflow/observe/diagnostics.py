@@ -153,9 +153,9 @@ class DiagnosticReporter:
 
         Return if the diagnostic is silenced. ``code`` defaults to the calling line.
         """
-        if not self.is_silenced(name, _get_subject(keys)):
+        if not self.is_silenced(name, subject := _get_subject(keys)):
             line = code or find_calling_line()
-            self.report(name, meaning=meaning, action=action, code=line, **keys)
+            self.report(name, meaning=meaning, action=action, code=line, subject=subject, **keys)
             self.raise_if_refused()
 
     def is_error(self, diagnostic: Diagnostic) -> bool:
