@@ -11,6 +11,7 @@ from random import Random
 import pytest
 
 from onceflow.environment import env
+from onceflow.kafka.partitioner import PARTITIONERS
 from onceflow.simulation.runner import temporary_run_directory
 from onceflow.simulation.simulation import Simulation
 from simulation.advice.shop import CARDS, Shop, topic
@@ -171,6 +172,62 @@ def play(shop, rng, on_error):
         run.check_period(first, last)
     run.shop.run("audit MODULE:APP --last 1h -o json")
     assert not json.loads(run.shop.output)["unsteady"], run.shop.output
+
+
+def declare_with_rates(app):
+    balance = app.Table("balance", default=int)
+    rates = app.GlobalTable("rates", default=int)
+    totals = topic(app, "totals")
+
+    @app.agent(topic(app, "deposits"), name="rate")
+    async def rate(stream):
+        async for card, cents in stream.items():
+            rates[card] = cents
+
+    @app.agent(topic(app, "payments"), name="book")
+    async def book(stream):
+        async for card, cents in stream.items():
+            balance[card] += cents + sum(rates[each] for each in CARDS)
+            await totals.send(key=card, value=balance[card])
+
+
+def replay_one_key(shop):
+    """The tables get their partition counts from the inputs, and change after the period.
+
+    The producer has librdkafka's partitioner.
+    """
+    append = shop.kafka.append
+    shop._patch.setattr(
+        shop.kafka,
+        "append",
+        lambda name, key, value: append(name, key, value, partition=PARTITIONERS["crc32"](key, 2)),
+    )
+    shop.deploy(declare_with_rates, topic_partitions=None, **HISTORY)
+    shop.start()
+    shop.pay("deposits")
+    shop.pay()
+    shop.sleep(31)
+    shop.pay()
+    from_s = int(env.time())
+    shop.pay()
+    shop.sleep(3)
+    until_s = int(env.time())
+    wanted = dict(shop.read("totals"))
+    shop.sleep(2)
+    shop.pay("deposits")
+    shop.pay()
+    for card in CARDS[::2]:
+        shop.run(f"replay MODULE:APP --at {from_s} --for {until_s - from_s}s --key {card} -o json")
+        rows = [json.loads(each) for each in shop.output.splitlines()]
+        found = [each["value"] for each in rows if each.get("topic") == "totals"]
+        assert found[-1:] == [wanted[card]], (card, found, wanted[card])
+
+
+def run_one_key(seed):
+    with temporary_run_directory() as directory, pytest.MonkeyPatch.context() as patch:
+        simulation = Simulation(seed, directory)
+        simulation.run(lambda: replay_one_key(Shop(simulation, patch)))
+        assert not simulation.problems, simulation.problems
 
 
 def run_seed(seed):

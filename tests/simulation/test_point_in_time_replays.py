@@ -14,6 +14,11 @@ def test_a_replay_equals_what_happened(seeds):
     assert not failed, "\n".join(failed)
 
 
+def test_a_replay_of_one_key_starts_from_the_state_of_that_time():
+    [(_, result)] = run_in_subprocesses("simulation.point_in_time_replays:run_one_key", [0])
+    assert not isinstance(result, CrashedRunResult), result.message
+
+
 def test_a_replay_has_the_topics_that_joined_a_pattern():
     results = run_in_subprocesses("simulation.pattern_replays:run_seed", [0])
     failed = [f"{n}: {e.message}" for n, e in results if isinstance(e, CrashedRunResult)]

@@ -53,7 +53,6 @@ from onceflow.engine.tables.row_decoders import decode_for_display, iter_key_enc
 from onceflow.errors import ConfigError, OnceflowError
 from onceflow.ids import Partition, TaskId
 from onceflow.kafka.admin import KafkaAdmin
-from onceflow.kafka.partitioner import partition_for
 from onceflow.kafka.records import RecordRun
 from onceflow.observe.health import TaskState
 from onceflow.operate.records.in_memory_app_runner import (
@@ -101,7 +100,8 @@ class ReplayRequest:
     Attributes:
         from_ms, until_ms: the period. A record is replayed if its original commit was in this
             period.
-        key: if set, only this key's partitions are replayed, and only its results are reported.
+        key: if set, only its results are reported. All partitions are replayed, because producers
+            choose where a key goes.
         is_whole: whether intermediate topics are recomputed instead of read from Kafka. These are
             the topics that the application both writes and reads.
         is_reversed: whether the input topics are processed in reverse order within each commit.
@@ -244,8 +244,7 @@ class ReplayRunner:
             for each in runtime.state_registry.list_state_sources()
         }
         self.log = ReplayLog(self._config, {n: each.layout for n, each in self._sources.items()})
-        start = find_replay_start(history.notes, request.from_ms)
-        self.start = self._select_partitions_of_key(start)
+        self.start = find_replay_start(history.notes, request.from_ms)
         end = find_replay_start(history.notes, request.until_ms)
         self._period = ReplayPeriod(
             self.start,
@@ -255,7 +254,7 @@ class ReplayRunner:
         )
         self._steps, self._sort_states = history.decode_steps(self.start, request.until_ms)
         if not request.ends_at_checkpoints:
-            _check_all_input_has_a_start(self._steps, start, request.until_ms)
+            _check_all_input_has_a_start(self._steps, self.start, request.until_ms)
         self.gaps = find_history_gaps(self._steps, self._period)
         self._failures = RecordedFailures(runtime, self.start)
         self._driver = _ReplayTopologyDriver(
@@ -271,33 +270,6 @@ class ReplayRunner:
         self._sorts: RecordedSorts
         self._finished: dict[Partition, set[int]] = {}
         self.pending_keys = {e.topic.topics[0]: set[bytes | None]() for e in list_key_orders(app)}
-
-    def _select_partitions_of_key(self, start: ReplayStartPosition) -> ReplayStartPosition:
-        """Restrict ``start`` to the partitions that can contain the key being replayed.
-
-        If the user did not select a key, return ``start`` unchanged.
-        """
-        if not self._key_encodings:
-            return start
-        counts = {
-            name: n
-            for checkpoint in self._history.notes
-            for name, (_, n) in checkpoint.topics.items()
-        }
-
-        def can_hold_requested_key(partition: Partition) -> bool:
-            numbers = {partition_for(each, counts[partition.topic]) for each in self._key_encodings}
-            return partition.number in numbers
-
-        offsets = {p: at for p, at in start.offsets.items() if can_hold_requested_key(p)}
-        tasks = {(counts[p.topic], p.number) for p in offsets}
-        tables = {
-            p: at
-            for p, at in start.tables.items()
-            if (self._sources[p.topic].partition_count, p.number) in tasks
-        }
-        reached = {t: at for t, at in start.reached.items() if t in tasks}
-        return start._replace(offsets=offsets, tables=tables, reached=reached)
 
     async def __aenter__(self) -> Self:
         """Start the application, with its tables as they were when the replayed period began."""
