@@ -47,6 +47,11 @@ def test_an_upgrade_rebuilds_a_table_that_is_renamed_and_repartitioned():
     assert not outcome.problems
 
 
+def test_a_selection_is_refused_for_a_table_that_is_only_changed_in_place():
+    [outcome] = run_requests([{"seed": 12310309, "operator": "careless"}], TARGET)
+    assert (outcome.problems, outcome.paths) == ([], {"careless.refused": 1})
+
+
 def test_a_plan_rescales_an_application_with_a_two_phase_sink():
     request = {"seed": 10652, "kinds": ["group_by() renamed", "input needs more partitions"]}
     [outcome] = run_requests([request], TARGET)

@@ -2,12 +2,14 @@
 
 Only ``key in table``, ``table.get(key)`` and ``table[key]`` count as reads. Assignments, ``del``
 and methods such as ``pop`` count as writes. Code that gets hold of a table in any other way, or
-whose source is unknown, may do either.
+whose source is unknown, may do either. A value that was read may still be changed in place.
 """
 
 from __future__ import annotations
 
 import ast
+import builtins
+from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import lru_cache
 from types import CodeType
@@ -22,10 +24,25 @@ _WRITING_METHODS: Final = frozenset(
     {"add", "append", "apply", "clear", "discard", "pop", "remove", "setdefault", "update"}
 )
 
+_READING_METHODS: Final = frozenset(
+    {*dir(str), *dir(frozenset), "get", "items", "keys", "values", "value", "now", "current"}
+)
+
 
 def find_tables_only_read(function: Any, tables: Collection[Any]) -> frozenset[str]:
     """Return the names of the ``tables`` that a function, and the code that it names, only read."""
-    search = _UseSearch(function, tables, _find_paths_only_read)
+    return _find_tables_confined_to(_find_paths_only_read, function, tables)
+
+
+def find_tables_unchanged(function: Any, tables: Collection[Any]) -> frozenset[str]:
+    """Like `find_tables_only_read`, without the tables whose values may be changed in place."""
+    return _find_tables_confined_to(_find_paths_unchanged, function, tables)
+
+
+def _find_tables_confined_to(
+    find_paths: Callable[[CodeType], list[list[str]]], function: Any, tables: Collection[Any]
+) -> frozenset[str]:
+    search = _UseSearch(function, tables, find_paths)
     written = {id(each) for each in search.run()}
     return frozenset(each.name for each in tables if id(each) in search.used - written)
 
@@ -84,6 +101,53 @@ def _list_read_operands(node: ast.AST) -> list[ast.expr]:
             return [table]
         case ast.Compare(_, [ast.In() | ast.NotIn()], operands):
             return operands
+        case _:
+            return []
+
+
+@lru_cache(maxsize=ITEMS_MAX)
+def _find_paths_unchanged(code: CodeType) -> list[list[str]]:
+    """Follow each object that the code may change back through the variables to its origins."""
+    nodes = _list_nodes(code)
+    origins = defaultdict[str, list[ast.expr]](list)
+    for target, value in filter(None, map(_find_binding, nodes)):
+        for each in ast.walk(target):
+            if isinstance(each, ast.Name) and isinstance(each.ctx, ast.Store):
+                origins[each.id].append(value)
+    changed = [each for node in nodes for each in _list_changed_operands(node)]
+    paths = set[str]()
+    for each in (node for operand in changed for node in ast.walk(operand)):
+        paths.update(map(ast.unparse, _list_read_operands(each)))
+        if isinstance(each, ast.Name):
+            changed += origins.pop(each.id, ())
+    return [each for each in _find_paths_only_read(code) if ".".join(each) not in paths]
+
+
+def _find_binding(node: ast.AST) -> tuple[ast.expr, ast.expr] | None:
+    match node:
+        case ast.Assign(targets, value):
+            return ast.Tuple(targets), value
+        case ast.AnnAssign(target, _, ast.expr() as value) | ast.NamedExpr(target, value):
+            return target, value
+        case ast.For(target, value) | ast.comprehension(target, value):
+            return target, value
+        case _:
+            return None
+
+
+def _list_changed_operands(node: ast.AST) -> list[ast.expr]:
+    """Return the objects that a node assigns to, or passes to code that may change them."""
+    match node:
+        case ast.Subscript(operand, _, ctx) | ast.Attribute(operand, _, ctx):
+            return [] if isinstance(ctx, ast.Load) else [operand]
+        case ast.AugAssign(ast.Name() as variable):
+            return [variable]
+        case ast.Call(ast.Name(name)) if name != "setattr" and hasattr(builtins, name):
+            return []
+        case ast.Call(ast.Attribute(_, method)) if method == "send" or method in _READING_METHODS:
+            return []
+        case ast.Call(function, arguments, keywords):
+            return [function, *arguments, *(each.value for each in keywords)]
         case _:
             return []
 

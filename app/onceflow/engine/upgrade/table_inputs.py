@@ -26,7 +26,7 @@ from onceflow.engine.stores.table_base import StoredTable
 from onceflow.engine.topology.agent_inspection import get_destinations
 from onceflow.engine.topology.expected_edges import is_onceflow_function
 from onceflow.engine.topology.function_description import describe_locator
-from onceflow.engine.topology.table_reads import find_tables_only_read
+from onceflow.engine.topology.table_reads import find_tables_unchanged
 from onceflow.ids import PATTERN_REPARTITION_SUFFIX
 
 if TYPE_CHECKING:
@@ -92,7 +92,7 @@ class TableInputsDescriber:
         self._agents: Mapping[str, Any] = {AGENT + n: e for n, e in self._app.agents.items()}
         self._topology = context.topology
         self._tables = [*tables]
-        self._only_read: dict[str, frozenset[str]] = {}
+        self._unchanged: dict[str, frozenset[str]] = {}
         self._users = defaultdict[str, set[str]](set)
         self._senders = defaultdict[str, set[str]](set)
         for processor, access, target in edges:
@@ -154,11 +154,11 @@ class TableInputsDescriber:
 
     def _may_write(self, name: str, table: StoredTable | WindowedAggregate) -> bool:
         function = self._agents[name].fun
-        if name not in self._only_read:
+        if name not in self._unchanged:
             is_own = is_onceflow_function(function)
-            found = frozenset[str]() if is_own else find_tables_only_read(function, self._tables)
-            self._only_read[name] = found
-        return table.name not in self._only_read[name]
+            found = frozenset[str]() if is_own else find_tables_unchanged(function, self._tables)
+            self._unchanged[name] = found
+        return table.name not in self._unchanged[name]
 
     def _is_sorted(self, name: str) -> bool:
         """Return whether an agent's records are sorted behind a watermark that is stored."""

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 import onceflow
-from onceflow.engine.topology.table_reads import find_tables_only_read
+from onceflow.engine.topology.table_reads import find_tables_only_read, find_tables_unchanged
 
 app = onceflow.App("reads")
 plain = app.Table("plain")
@@ -75,3 +75,48 @@ def test_only_evident_reads_count(function, names):
     LazyProxy.evaluations = 0
     assert find_tables_only_read(function, [plain, windows.table]) == names
     assert LazyProxy.evaluations == 0
+
+
+def adds_a_member(key):
+    plain[key].add(1)
+
+
+def assigns_a_field(key):
+    account = plain.get(key)
+    account.cents += 1
+
+
+def extends_a_list(key):
+    items = plain[key]["items"]
+    items += [1]
+
+
+def calls_a_method_of_an_item(key):
+    if basket := plain[key]:
+        for item in basket.items:
+            item.discount(10)
+
+
+def passes_a_value_on(key):
+    account = plain[key]
+    holder.deposit(account)
+
+
+async def enriches(order):
+    customer = plain[order["id"]]
+    order["name"] = customer["name"].upper()
+    order["count"] = len(customer.get("orders"))
+    await holder.send(value=[order, customer])
+
+
+@pytest.mark.parametrize(
+    "function",
+    [adds_a_member, assigns_a_field, extends_a_list, calls_a_method_of_an_item, passes_a_value_on],
+)
+def test_a_value_that_was_read_may_be_changed_in_place(function):
+    assert find_tables_only_read(function, [plain]) == {"plain"}
+    assert find_tables_unchanged(function, [plain]) == set()
+
+
+def test_a_lookup_changes_nothing():
+    assert find_tables_unchanged(enriches, [plain]) == {"plain"}
