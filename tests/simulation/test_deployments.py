@@ -47,9 +47,13 @@ def test_an_upgrade_rebuilds_a_table_that_is_renamed_and_repartitioned():
     assert not outcome.problems
 
 
-def test_a_selection_is_refused_for_a_table_that_is_only_changed_in_place():
-    [outcome] = run_requests([{"seed": 12310309, "operator": "careless"}], TARGET)
-    assert (outcome.problems, outcome.paths) == ([], {"careless.refused": 1})
+def test_the_careless_operator_is_refused_in_seeds_that_once_failed():
+    seeds = {
+        12310309: "select= changes for a table whose values are only changed in place",
+        12310474: "the old worker owns nothing at the start, because it is rebalancing",
+    }
+    for each in run_requests([{"seed": seed, "operator": "careless"} for seed in seeds], TARGET):
+        assert (each.problems, each.paths) == ([], {"careless.refused": 1}), seeds[each.seed]
 
 
 def test_a_plan_rescales_an_application_with_a_two_phase_sink():

@@ -42,16 +42,21 @@ _BROKER_SESSION_S: Final = 45.0
 _EXPIRY_MARGIN_S: Final = 5.0
 _RECHECK_S: Final = 1.0
 
+_REBALANCE_S: Final = 10.0
+"""How long a start waits for other members of the group to claim, and so to show their code."""
+
 
 class _Verdict(NamedTuple):
     """The harmful changes of a start.
 
     Fields:
         peer_offsets: The offsets of the running workers, if only these make the changes harmful.
+        needs_stop: Whether the changes are harmless only because no worker owns partitions.
     """
 
     harms: list[Change]
     peer_offsets: dict[Partition, CommittedOffset] | None = None
+    needs_stop: bool = False
 
 
 async def report_harmful_changes(components: EngineComponents) -> None:
@@ -97,25 +102,29 @@ async def _judge_start(
     """Return the harms once they are certain.
 
     Two things can only look like old workers: a new worker that has claimed partitions since the
-    manifest was read, and a killed one whose session has not expired.
+    manifest was read, and a killed one whose session has not expired. In a rebalance, on the other
+    hand, old workers own nothing.
     """
     context, backup = components.context, components.offset_backup
     session_s = max(_BROKER_SESSION_S, context.settings.session_timeout_ms / 1000)
-    until_s, first_offsets = env.monotonic() + session_s + _EXPIRY_MARGIN_S, None
+    until_s = env.monotonic() + session_s + _EXPIRY_MARGIN_S
+    rebalanced_by_s = env.monotonic() + _REBALANCE_S
+    first_offsets = None
     while True:
         context.health.record_heartbeat(HeartbeatSource.POLL)  # Nothing polls yet.
-        harms, offsets = await _judge(
+        harms, offsets, needs_stop = await _judge(
             components, review, context.settings.worker_id, is_restart=is_restart
         )
-        if not harms:
+        may_wait = needs_stop and env.monotonic() < rebalanced_by_s
+        if not (harms or (may_wait and await review.has_other_members())):
             return review, []
-        if offsets:
+        if offsets or may_wait:
             await asyncio.sleep(_RECHECK_S)
         first_offsets = first_offsets or offsets
         is_certain = not offsets or offsets != first_offsets or env.monotonic() > until_s
         if (metadata := await backup.read_stable_metadata()).get(kinds.MANIFEST) != review.stored:
             review, first_offsets = await DeploymentReview.create(components, metadata), None
-        elif is_certain or context.is_stopping:
+        elif (harms and is_certain) or context.is_stopping:
             return review, harms
 
 
@@ -140,15 +149,15 @@ async def _judge(
     offsets = await review.find_peer_offsets(worker_id)
     stored = await review.drop_changes_of_empty_tables(suspects)
     lasting = list_harmful_changes(stored, ignored, has_peers=False)
-    if not offsets:
-        sinks = [each for each in suspects if each.kind is ChangeKind.TWO_PHASE_SINK_REMOVED]
-        if sinks and (cause := await review.explain_unfinished_sinks()):
-            lasting.append(sinks[0]._replace(detail=cause.removesuffix(".")))
-        return _Verdict(lasting)
+    sinks = [each for each in suspects if each.kind is ChangeKind.TWO_PHASE_SINK_REMOVED]
     if review.running.program is None:  # An inferred program has topics that are no longer read.
         suspects = [each for each in suspects if each in lasting or each in review.state_changes]
     harms = list_harmful_changes(suspects, ignored, has_peers=True, is_restart=is_restart)
-    return _Verdict(harms, None if any(each in lasting for each in harms) else offsets)
+    if offsets:
+        return _Verdict(harms, None if any(each in lasting for each in harms) else offsets)
+    if sinks and (cause := await review.explain_unfinished_sinks()):
+        lasting.append(sinks[0]._replace(detail=cause.removesuffix(".")))
+    return _Verdict(lasting, needs_stop=bool(harms) and not lasting)
 
 
 def _get_kind(change: Change, ignored: Sequence[str]) -> DiagnosticKind:

@@ -360,6 +360,15 @@ class DeploymentReview:
         has_owner = any(not e.partitions or owned.keys() & {*e.partitions} for e in others)
         return owned if has_owner else {}
 
+    async def has_other_members(self) -> bool:
+        """Return whether the group has other members that may be about to claim partitions."""
+        settings = self._components.context.settings
+        group = await self._components.clients.features.describe_group(self.app_id)
+        if group is None or (group.state == "stable" and settings.keeps_place):
+            return False  # With on_stop="stay", stopped workers are still members.
+        own_id = settings.worker_id
+        return any(not own_id or each.instance_id != own_id for each in group.members)
+
     async def explain_unfinished_sinks(self) -> str | None:
         """Say why a removed two-phase-commit sink may have a transaction in doubt, if it may."""
         markers = extract_commit_markers(await self._read_marked_offsets())
