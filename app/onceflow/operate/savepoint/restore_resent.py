@@ -56,6 +56,7 @@ async def plan_resent_records(
 ) -> None:
     """Add the effects on dead letters to ``plan``, and refuse copies that would count twice."""
     starts = {partition: after for partition, _, after in plan.reset.moves}
+    plan.later_failures = await _find_later_failures(runtime, family, plan.savepoint.manifest)
 
     def is_reprocessed(failure: DeadLetterLocation) -> bool:
         at = plan.inputs.get(failure.source)
@@ -99,6 +100,24 @@ async def plan_resent_records(
     elif copies:
         plan.warnings.append(f"The agents must skip {copies}.")
     await _withdraw_receipts(runtime, plan, family)
+
+
+async def _find_later_failures(
+    runtime: EngineRuntime, family: AppVersionFamily, manifest: Manifest
+) -> dict[Partition, int]:
+    """Return the first offsets after the cut in the dead-letter topics of former versions.
+
+    Such a version has new dead letters if a rollback has made it active again.
+    """
+    admin = runtime.clients.admin
+    versions = manifest.metadata.scan(kinds.FORMER_VERSION).keys() & {*family.former}
+    names = [each + _DLQ_SUFFIX for each in sorted(versions - {manifest.app_id})]
+    queues = await admin.describe_topics(names) if names else {}
+    partitions = [Partition(e, n) for e, at in queues.items() for n in range(at.partition_count)]
+    if not partitions:
+        return {}
+    found = await admin.offsets_for_times(dict.fromkeys(partitions, manifest.created_ms))
+    return {partition: at for partition, at in found.items() if at is not None}
 
 
 def _is_from_deleted_input(plan: RestorePlan, failure: DeadLetterLocation) -> bool:
@@ -176,11 +195,13 @@ def _iter_revived_ranges(plan: RestorePlan) -> Iterator[MetadataRecord]:
             yield kind.encode(each, flag)
 
 
-def _precedes_cut(manifest: Manifest, version: str, number: int, offset: int) -> bool:
+def _precedes_cut(plan: RestorePlan, version: str, number: int, offset: int) -> bool:
     """Return whether a version had written this dead letter before the cut."""
-    if version != manifest.app_id:
-        return version in manifest.metadata.scan(kinds.FORMER_VERSION)
+    manifest = plan.savepoint.manifest
     queue = Partition(version + _DLQ_SUFFIX, number)
+    if version != manifest.app_id:
+        is_earlier = offset < plan.later_failures.get(queue, offset + 1)
+        return is_earlier and version in manifest.metadata.scan(kinds.FORMER_VERSION)
     return any(each.partition == queue and offset < each.end for each in manifest.outputs)
 
 
@@ -191,7 +212,7 @@ def _failed_before_cut(plan: RestorePlan, failure: DeadLetterLocation) -> bool:
         and not is_same_topic(each.topic_id, failure.queue_id)
         for each in manifest.outputs
     )
-    return not is_replaced and _precedes_cut(manifest, failure.version, *failure.place)
+    return not is_replaced and _precedes_cut(plan, failure.version, *failure.place)
 
 
 async def _withdraw_receipts(
@@ -237,15 +258,16 @@ def _count_copies(
             end = at.saved.high_watermark if plan.is_same_cluster and not at.is_moved else None
             for runs, _ in read_to_end(pool, partition, at.offset):
                 found.update(
-                    (partition, e) for run in runs for e in _classify(manifest, run, rescaled, end)
+                    (partition, e) for run in runs for e in _classify(plan, run, rescaled, end)
                 )
     return found
 
 
 def _classify(
-    manifest: Manifest, run: RecordRun, rescaled: RescaledTopic | None, end: int | None
+    plan: RestorePlan, run: RecordRun, rescaled: RescaledTopic | None, end: int | None
 ) -> Iterator[str]:
     """Yield the kinds of copies in ``run``. The records from ``end`` on came after the cut."""
+    manifest = plan.savepoint.manifest
     if rescaled is not None:
         places = (compute_correct_partition(key, run.number, rescaled) for key in run.keys)
         yield from ("misrouted" for each in places if each != run.number)
@@ -254,9 +276,7 @@ def _classify(
             continue
         if tag := dict(headers or ()).get(REPLAY_HEADER):
             queue, number, offset = tag.decode().split("/")
-            is_old = _precedes_cut(
-                manifest, queue.removesuffix(_DLQ_SUFFIX), int(number), int(offset)
-            )
+            is_old = _precedes_cut(plan, queue.removesuffix(_DLQ_SUFFIX), int(number), int(offset))
             yield "failed before" if is_old else "failed after"
         else:
             # A reset forwards records again that the savepoint's tables include already.
