@@ -42,6 +42,8 @@ def test_a_sample_of_sequences_is_exact(is_careless):
         pytest.param(10305, id="a reset keeps the mark of a dead-lettered pending record"),
         pytest.param(10417, id="a record fails again, and is replayed after a cutover"),
         pytest.param(12300869, id="a record fails after a rollback, and a restore reads it again"),
+        pytest.param(12301228, id="a reset keeps an offset in the backlog of a rescale"),
+        pytest.param(12301736, id="a savepoint needs the dead letters of a deleted version"),
     ],
 )
 def test_sequences_that_once_failed_are_exact(seed):

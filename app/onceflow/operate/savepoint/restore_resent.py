@@ -84,6 +84,7 @@ async def plan_resent_records(
             "restore, because the original input is processed again."
         )
     _refuse_to_undo_final_replays(plan, replayed)
+    _refuse_to_need_deleted_letters(plan, family)
     # The savepoint's tables stand in for an original that is not read again.
     originals = [
         (each.source, max(each.offset, starts.get(each.source, 0)))
@@ -151,6 +152,24 @@ def _refuse_to_undo_final_replays(
             f"{pluralize(len(lost), 'record')} that failed in {lost[0].version} before the cut "
             "would be lost, because the restore would undo their replay to an internal topic, "
             "which cannot be repeated: use a later savepoint"
+        )
+
+
+def _refuse_to_need_deleted_letters(plan: RestorePlan, family: AppVersionFamily) -> None:
+    """Refuse to undo a reset that has made dead letters obsolete, if their queue is deleted."""
+    manifest = plan.savepoint.manifest
+    metadata = family.inherited_metadata
+    if plan.request.start_at or manifest.app_id not in metadata.scan(kinds.RETIRED_VERSION):
+        return
+    kind = kinds.OBSOLETE_DEAD_LETTERS
+    if any(
+        each.version == manifest.app_id
+        and _precedes_cut(plan, each.version, each.number, each.first)
+        for each in metadata.scan(kind).keys() - manifest.metadata.scan(kind).keys()
+    ):
+        plan.refuse(
+            f"records that failed in {manifest.app_id} before the cut would be lost, because its "
+            "dead-letter queue is deleted: use a later savepoint"
         )
 
 

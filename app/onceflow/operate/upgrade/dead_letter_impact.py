@@ -261,6 +261,10 @@ def _find_reprocessed_failures(
     Each failure is the original location of a dead-lettered record.
     """
     starts = {p: after for p, _, after in plan.moves}
+    for partition, before, after in plan.moves:
+        # An offset that stays in a rescale's backlog comes after all that was processed before.
+        if before == after < 0 and state.rescale and partition in state.rescale.backlogs:
+            starts[partition] = state.rescale.backlogs[partition].resume
     # A dead-letter record does not say which input produced an original in a repartition topic. Any
     # rewind may therefore produce that original again.
     is_rewound = any(at is None or state.is_rewind(p, at, to) for p, at, to in plan.moves)
