@@ -102,6 +102,9 @@ class Run:
             simulation.sleep(VERY_SLOW_S if design.has("very slow call") else 0.3)
             self.service.is_slow = False
         self.wait_for("no progress", lambda: next(oracle.list_missing(), ""))
+        # The idle timeout grows with the delay of the records, which is known only now.
+        if design.has("closing window") and not simulation.problems:
+            self.wait_for("no progress", lambda: oracle.has_open_windows and "closed windows")
         simulation.sleep(0.4)  # A duplicate would be in the next commit.
         is_concurrent = design.scanning is None
         if is_concurrent and simulation.scheduler.paths["log.concurrency_ignored"]:

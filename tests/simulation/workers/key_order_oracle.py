@@ -162,8 +162,10 @@ class Oracle:
         for agent in design.topics:
             if marks := read_table(self.simulation, f"{agent}-finished"):
                 yield f"the deletion of {marks} from {agent}-finished"
-        if design.has("closing window") and sum(self.read("closed")) != len(self.answered):
-            yield "closed windows"
+
+    @property
+    def has_open_windows(self) -> bool:
+        return sum(self.read("closed")) != len(self.answered)
 
     def check_rows(self) -> None:
         design, numbers = self.design, [each["number"] for each in self.rows]

@@ -18,7 +18,6 @@ from itertools import count
 from random import Random
 from typing import NamedTuple
 
-from onceflow.errors import TopologyError
 from onceflow.kafka.partitioner import partition_for
 from onceflow.simulation.faults import FaultKind, draw_faults, inject_faults
 from onceflow.simulation.runner import temporary_run_directory
@@ -32,6 +31,8 @@ AGE_S = 86_400
 """The age of the input. Partitions of such old data do not become idle during a run."""
 CLOSING_S = 12
 RECOVERY_S = 40
+REQUESTS = ("Add uses=[", "edge_observed_late:")
+"""The errors that ask for ``uses=``: a window has closed, or a record was overtaken."""
 FAULTS = (FaultKind.KILL, FaultKind.STOP, FaultKind.LOST_DISK, FaultKind.ABORTABLE_ERROR)
 
 
@@ -172,7 +173,7 @@ class Run:
             self.report(kind, f"missing {[*(expected - found)]}, surplus {[*(found - expected)]}")
 
     def accept_exit(self, ended) -> bool:
-        is_request = isinstance(ended.error, TopologyError) and "Add uses=[" in str(ended.error)
+        is_request = ended.error is not None and any(e in str(ended.error) for e in REQUESTS)
         if is_request and not self.has_stopped:
             self.simulation.scheduler.count_path(f"stopped with hints {self.has_hints}")
         self.has_stopped |= is_request
