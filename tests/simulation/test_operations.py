@@ -50,6 +50,20 @@ def test_sequences_that_once_failed_are_exact(seed):
     expect_no_problems([{"seed": seed}])
 
 
+@pytest.mark.parametrize(
+    ("operations", "saved_at", "outcome"),
+    [(("cutover", "reset"), 1, "done"), (("reset", "cutover"), 0, "given up")],
+)
+def test_a_restore_that_undoes_a_reset_loses_no_dead_letter_of_a_former_version(
+    operations, saved_at, outcome
+):
+    steps = Step(operations[0], has_bad_payments=True), Step(operations[1])
+    design = Design((*steps, Step("restore", saved_at=saved_at)), partitions=1, has_rebuilds=True)
+    [found] = run_requests([{"seed": 1, "design": msgspec.to_builtins(design)}], OPERATIONS_TARGET)
+    assert not found.problems
+    assert f"operation.restore.{outcome}" in found.paths
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("is_careless", [False, True])
 def test_drawn_sequences_are_exact(is_careless):

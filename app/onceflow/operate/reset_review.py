@@ -73,7 +73,8 @@ async def review_reset(
     plan = await block_reset_if_kept_tables_are_lost(app, plan, state)
     plan = await block_reset_if_input_is_misread(runtime, plan, state)
     if not request.skips_replayed:
-        plan = block_reset_if_redrives_duplicate(plan, [(e.source, e.offset) for e in replayed])
+        originals = [(each.source, each.offset) for each in replayed]
+        plan = block_reset_if_redrives_duplicate(plan, state, originals)
     lost = await asyncio.to_thread(list, iter_lost_input(search, plan, request, state))
     sinks = [
         e for e in (state.topology.sinks if state.topology else ()) if e.name in plan.again.sinks

@@ -242,7 +242,10 @@ def _is_one_deployment(one: Kind, other: Kind) -> bool:
             return False
         if is_rescale and second.before.get("state") in ("timers", "join", "session"):
             return False
-        if (first, second) == (KINDS["table removed"], KINDS["table added"]):
+        if (first, second) in (
+            (KINDS["table removed"], KINDS["table added"]),
+            (KINDS["table renamed"], KINDS["kind of table changed"]),
+        ):
             return False
     return True
 

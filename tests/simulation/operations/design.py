@@ -39,7 +39,11 @@ class Step:
 
 @dataclass(frozen=True)
 class Design:
-    """A wallet application, and what its operator does to it."""
+    """A wallet application, and what its operator does to it.
+
+    Attributes:
+        has_rebuilds: Whether a new version computes its table from the input. No seed draws this.
+    """
 
     steps: tuple[Step, ...]
     has_key_order: bool = False
@@ -49,6 +53,7 @@ class Design:
     is_strict: bool = False
     workers: int = 1
     partitions: int = 2
+    has_rebuilds: bool = False
 
     def describe(self) -> str:
         return "\n".join([_list_fields(self), *(f"  {_list_fields(e)}" for e in self.steps)])

@@ -89,6 +89,7 @@ class Surroundings:
 
 
 def make_app(design: Design, code: Code, surroundings: Surroundings, **settings) -> onceflow.App:
+    upgrade = "after" if design.has_rebuilds else "upgrade_from"
     app = onceflow.App(
         "wallet",
         version=code.version,
@@ -96,7 +97,7 @@ def make_app(design: Design, code: Code, surroundings: Surroundings, **settings)
         topic_partitions=code.partitions,
         strict=design.is_strict,
         drain_timeout_s=0.2,
-        **({"upgrade_from": code.upgrade_from} if code.upgrade_from else {}),
+        **({upgrade: code.upgrade_from} if code.upgrade_from else {}),
         **({"coordinator": ADDRESS} if design.has_two_phase else {}),
         **settings,
     )

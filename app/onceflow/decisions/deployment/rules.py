@@ -384,7 +384,7 @@ class Change(NamedTuple):
 
     @property
     def is_plain_rename(self) -> bool:
-        """Whether only a table's name has changed. Otherwise ``new`` has its changes of keys."""
+        """Whether only a table's name has changed. Otherwise ``new`` has its other changes."""
         return self.kind is ChangeKind.TABLE_RENAMED and not self.new
 
     @property

@@ -43,6 +43,9 @@ class TableVersion(NamedTuple):
         return self.definition.owner or self.name
 
 
+type _Pair = tuple[TableVersion, TableVersion]
+
+
 def list_table_versions(manifest: Manifest) -> list[TableVersion]:
     usages = manifest.program.tables if manifest.program else {}
     return [TableVersion(n, e, usages.get(n, TableUsage())) for n, e in manifest.tables.items()]
@@ -130,7 +133,7 @@ def _describe_rename(
     old: TableVersion, new: TableVersion, topic: str, traits: tuple[str, str]
 ) -> Change:
     changes = _compare_table(old, new) if old.name == old.owner else ()
-    moves = tuple(each.detail for each in changes if each.kind in _CHANGES_OF_RECORDS)
+    moves = tuple(each.detail for each in changes if not each.rule.method.is_rolling)
     detail = ", and ".join([f"it was called {old.owner}", *moves])
     return Change(ChangeKind.TABLE_RENAMED, new.name, detail, topic, traits, moves)
 
@@ -140,8 +143,9 @@ def _guess_renames(
 ) -> dict[str, TableVersion]:
     """Map old names to new tables, where a table replaces an equal one on the same input.
 
-    The keys of their records may differ. If a table has several such partners, only one with the
-    same agents and keys counts, or a join with the same readers.
+    The keys of their records may differ. If a table has several such partners, or none, only one
+    with the same agents and keys counts, or a join with the same readers. Without an equal partner,
+    any table of its kind does: it may be renamed and redefined at once.
     """
     pairs = [
         (old, new)
@@ -149,21 +153,36 @@ def _guess_renames(
         for new in added
         if (old.name, new.name) == (old.owner, new.owner)
         and (not old.usage.inputs or new.usage.inputs == old.usage.inputs)
-        and new.definition.partitions == old.definition.partitions
+    ]
+    equal = [
+        (old, new)
+        for old, new in pairs
+        if new.definition.partitions == old.definition.partitions
         and all(
             each.rule.method.is_rolling or each.kind in _CHANGES_OF_RECORDS
             for each in _compare_table(old, new)
         )
     ]
-    alike = [
+    found = _select_unique_pairs(equal) | _select_unique_pairs(_select_same_users(equal))
+    taken = {each.name for each in found.values()}
+    redefined = [
+        (old, new)
+        for old, new in _select_same_users(pairs)
+        if old.name not in found and new.name not in taken and old.usage.inputs
+        if old.definition.traits.get("kind") == new.definition.traits.get("kind")
+    ]
+    return found | _select_unique_pairs(redefined)
+
+
+def _select_same_users(pairs: list[_Pair]) -> list[_Pair]:
+    return [
         (old, new)
         for old, new in pairs
         if (old.usage.readers or old.usage.keys) == (new.usage.readers or new.usage.keys)
     ]
-    return _select_unique_pairs(pairs) | _select_unique_pairs(alike)
 
 
-def _select_unique_pairs(pairs: list[tuple[TableVersion, TableVersion]]) -> dict[str, TableVersion]:
+def _select_unique_pairs(pairs: list[_Pair]) -> dict[str, TableVersion]:
     olds, news = Counter(old.name for old, _ in pairs), Counter(new.name for _, new in pairs)
     return {old.name: new for old, new in pairs if olds[old.name] == news[new.name] == 1}
 

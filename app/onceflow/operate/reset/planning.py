@@ -487,8 +487,23 @@ def _iter_refusals(request: ResetRequest, state: StoppedAppState, guard: str) ->
         )
 
 
+def find_first_reads(plan: ResetPlan, state: StoppedAppState) -> dict[Partition, int]:
+    """Return the offsets from which the application reads its partitions after a reset.
+
+    An offset that stays in a rescale's backlog comes after all that was processed before.
+    """
+    backlogs = state.rescale.backlogs if state.rescale else {}
+    return {
+        p: backlogs[p].resume if before == after < 0 and p in backlogs else after
+        for p, before, after in plan.moves
+    }
+
+
 def block_reset_if_redrives_duplicate(
-    plan: ResetPlan, redriven: Iterable[tuple[Partition, int]], copies: str = ""
+    plan: ResetPlan,
+    state: StoppedAppState,
+    redriven: Iterable[tuple[Partition, int]],
+    copies: str = "",
 ) -> ResetPlan:
     """Block a reset that would make the application process a replayed dead letter twice.
 
@@ -499,7 +514,7 @@ def block_reset_if_redrives_duplicate(
     added to its ``refusals`` if any original would be read again. ``copies`` describes the
     records that the agents must skip, unless they may skip all replayed records.
     """
-    starts = {partition: after for partition, _, after in plan.moves}
+    starts = find_first_reads(plan, state)
     duplicates = [at for partition, at in redriven if at >= starts.get(partition, at + 1)]
     if not duplicates:
         return plan

@@ -8,6 +8,7 @@ and the copy must take effect.
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
@@ -25,7 +26,7 @@ from onceflow.engine.metadata import kinds
 from onceflow.engine.metadata.records import MetadataRecord
 from onceflow.engine.metadata.values import DeadLetterLocation
 from onceflow.engine.runtime.topology_description import may_be_internal_topic
-from onceflow.ids import Partition, is_same_topic
+from onceflow.ids import NO_TOPIC_ID, Partition, is_same_topic
 from onceflow.kafka.changelog_reader import ReaderPool, read_to_end
 from onceflow.kafka.cli_transaction_writer import OutgoingRecord
 from onceflow.kafka.records import RecordRun
@@ -77,14 +78,14 @@ async def plan_resent_records(
     plan.reset, replayed = await add_version_effects_to_reset_plan(
         runtime, plan.reset, plan.state, is_reprocessed
     )
-    plan.reset = replace(plan.reset, notes=[*_iter_revived_ranges(plan), *plan.reset.notes])
+    plan.reset = replace(plan.reset, notes=[*_iter_revived_ranges(plan, family), *plan.reset.notes])
     if count := plan.reset.obsolete_letters:
         plan.warnings.append(
             f"{pluralize(count, 'dead-letter record')} can no longer be replayed after the "
             "restore, because the original input is processed again."
         )
     _refuse_to_undo_final_replays(plan, replayed)
-    _refuse_to_need_deleted_letters(plan, family)
+    plan.harms += _iter_lost_letters(plan, family)
     # The savepoint's tables stand in for an original that is not read again.
     originals = [
         (each.source, max(each.offset, starts.get(each.source, 0)))
@@ -97,7 +98,7 @@ async def plan_resent_records(
         originals += _judge_copies(plan, found)
     copies = _describe_copies_to_skip(replayed, is_reprocessed)
     if not plan.request.skips_replayed:
-        plan.reset = block_reset_if_redrives_duplicate(plan.reset, originals, copies)
+        plan.reset = block_reset_if_redrives_duplicate(plan.reset, plan.state, originals, copies)
     elif copies:
         plan.warnings.append(f"The agents must skip {copies}.")
     await _withdraw_receipts(runtime, plan, family)
@@ -155,21 +156,28 @@ def _refuse_to_undo_final_replays(
         )
 
 
-def _refuse_to_need_deleted_letters(plan: RestorePlan, family: AppVersionFamily) -> None:
-    """Refuse to undo a reset that has made dead letters obsolete, if their queue is deleted."""
-    manifest = plan.savepoint.manifest
-    metadata = family.inherited_metadata
-    if plan.request.start_at or manifest.app_id not in metadata.scan(kinds.RETIRED_VERSION):
-        return
-    kind = kinds.OBSOLETE_DEAD_LETTERS
-    if any(
-        each.version == manifest.app_id
-        and _precedes_cut(plan, each.version, each.number, each.first)
-        for each in metadata.scan(kind).keys() - manifest.metadata.scan(kind).keys()
-    ):
-        plan.refuse(
-            f"records that failed in {manifest.app_id} before the cut would be lost, because its "
-            "dead-letter queue is deleted: use a later savepoint"
+def _iter_lost_letters(plan: RestorePlan, family: AppVersionFamily) -> Iterator[Harm]:
+    """Find the dead letters that a later reset has made obsolete, and that cannot be revived.
+
+    Their queue is deleted, or the reset was that of another version, whose metadata stays as it is.
+    """
+    kind, retired = (
+        kinds.OBSOLETE_DEAD_LETTERS,
+        family.inherited_metadata.scan(kinds.RETIRED_VERSION),
+    )
+    saved = plan.savepoint.manifest.metadata.scan(kind)
+    versions = {
+        each.version
+        for owner, metadata in family.notes.items()
+        for each in metadata.scan(kind).keys() - saved.keys()
+        if owner != plan.app_id or each.version in retired
+        if each.first < _find_cut(plan, each.version, each.number, each.queue_id)
+    }
+    if versions and not plan.request.start_at:
+        yield Harm(
+            HarmName.SKIPPED_INPUT,
+            f"Records that failed in {', '.join(sorted(versions))} before the cut would be lost, "
+            "because a reset has made their dead letters obsolete for good: use a later savepoint.",
         )
 
 
@@ -197,41 +205,39 @@ def _describe_copies_to_skip(
     )
 
 
-def _iter_revived_ranges(plan: RestorePlan) -> Iterator[MetadataRecord]:
+def _iter_revived_ranges(plan: RestorePlan, family: AppVersionFamily) -> Iterator[MetadataRecord]:
     """Undo what later resets and restores have done to the dead letters from before the cut."""
-    manifest, kind = plan.savepoint.manifest, kinds.OBSOLETE_DEAD_LETTERS
+    kind, retired = (
+        kinds.OBSOLETE_DEAD_LETTERS,
+        family.inherited_metadata.scan(kinds.RETIRED_VERSION),
+    )
     if any(at.is_moved and at.offset < (at.saved.offset or 0) for at in plan.inputs.values()):
         return  # Their input may be read again.
-    ends = {(each.topic, each.topic_id, each.number): each.end for each in manifest.outputs}
     for each, flag in plan.state.metadata.scan(kind).items():
-        end = ends.get((each.version + _DLQ_SUFFIX, each.queue_id, each.number), 0)
-        if each.first < end:
+        cut = _find_cut(plan, each.version, each.number, each.queue_id)
+        if each.first < cut and each.version not in retired:
             yield kind.encode(each, None)
-        if each.first < end <= each.last:
-            yield kind.encode(each._replace(first=end), flag)
-    for each, flag in manifest.metadata.scan(kind).items():
-        if each.version == manifest.app_id:
+            if cut <= each.last:
+                yield kind.encode(each._replace(first=cut), flag)
+    for each, flag in plan.savepoint.manifest.metadata.scan(kind).items():
+        if each.version not in retired:
             yield kind.encode(each, flag)
 
 
-def _precedes_cut(plan: RestorePlan, version: str, number: int, offset: int) -> bool:
-    """Return whether a version had written this dead letter before the cut."""
+def _find_cut(plan: RestorePlan, version: str, number: int, queue_id: str = NO_TOPIC_ID) -> int:
+    """Return the offset below which a version had written its dead letters before the cut."""
     manifest = plan.savepoint.manifest
     queue = Partition(version + _DLQ_SUFFIX, number)
     if version != manifest.app_id:
-        is_earlier = offset < plan.later_failures.get(queue, offset + 1)
-        return is_earlier and version in manifest.metadata.scan(kinds.FORMER_VERSION)
-    return any(each.partition == queue and offset < each.end for each in manifest.outputs)
+        is_former = version in manifest.metadata.scan(kinds.FORMER_VERSION)
+        return plan.later_failures.get(queue, sys.maxsize) if is_former else 0
+    outputs = [each for each in manifest.outputs if is_same_topic(each.topic_id, queue_id)]
+    return next((each.end for each in outputs if each.partition == queue), 0)
 
 
 def _failed_before_cut(plan: RestorePlan, failure: DeadLetterLocation) -> bool:
-    manifest = plan.savepoint.manifest
-    is_replaced = any(
-        each.topic == failure.version + _DLQ_SUFFIX
-        and not is_same_topic(each.topic_id, failure.queue_id)
-        for each in manifest.outputs
-    )
-    return not is_replaced and _precedes_cut(plan, failure.version, *failure.place)
+    number, offset = failure.place
+    return offset < _find_cut(plan, failure.version, number, failure.queue_id)
 
 
 async def _withdraw_receipts(
@@ -295,7 +301,7 @@ def _classify(
             continue
         if tag := dict(headers or ()).get(REPLAY_HEADER):
             queue, number, offset = tag.decode().split("/")
-            is_old = _precedes_cut(plan, queue.removesuffix(_DLQ_SUFFIX), int(number), int(offset))
+            is_old = int(offset) < _find_cut(plan, queue.removesuffix(_DLQ_SUFFIX), int(number))
             yield "failed before" if is_old else "failed after"
         else:
             # A reset forwards records again that the savepoint's tables include already.

@@ -45,7 +45,7 @@ from onceflow.kafka.committed_offsets import OffsetReadConsistency
 from onceflow.limits import OFFSETS_S_MAX
 from onceflow.operate.dlq.dead_letters import DeadLetterId, RedriveReceipt, open_dlq_of_version
 from onceflow.operate.dlq.lost_originals import find_lost_copies, find_originals
-from onceflow.operate.reset.planning import ResetPlan
+from onceflow.operate.reset.planning import ResetPlan, find_first_reads
 from onceflow.operate.stopped_app.lockout_plan import TableResetMode
 from onceflow.operate.stopped_app.state import StoppedAppState
 from onceflow.operate.upgrade_version_history import (
@@ -216,8 +216,7 @@ async def add_version_effects_to_reset_plan(
     has_modes = is_standby and family.was_active(own)
     affected = [each for each in failures if each.is_shadow or not has_modes]
     inputs = [e for e in affected if e.offset < NO_OFFSET and not _is_from_internal_topic(e, state)]
-    starts = {partition: after for partition, _, after in plan.moves}
-    originals = await find_originals(runtime, family, state, inputs, starts)
+    originals = await find_originals(runtime, family, state, inputs, find_first_reads(plan, state))
     affected = [e for e in affected if e not in originals.lost or e in originals.read_again]
     reprocessed = _find_reprocessed_failures(affected, plan, state)
     if is_reprocessed is not None:
@@ -260,11 +259,7 @@ def _find_reprocessed_failures(
 
     Each failure is the original location of a dead-lettered record.
     """
-    starts = {p: after for p, _, after in plan.moves}
-    for partition, before, after in plan.moves:
-        # An offset that stays in a rescale's backlog comes after all that was processed before.
-        if before == after < 0 and state.rescale and partition in state.rescale.backlogs:
-            starts[partition] = state.rescale.backlogs[partition].resume
+    starts = find_first_reads(plan, state)
     # A dead-letter record does not say which input produced an original in a repartition topic. Any
     # rewind may therefore produce that original again.
     is_rewound = any(at is None or state.is_rewind(p, at, to) for p, at, to in plan.moves)

@@ -223,6 +223,13 @@ def test_a_renamed_table_is_carried_only_if_its_keys_stay(more):
     assert (change.kind, change.is_plain_rename) == ("table_renamed", not more)
 
 
+@pytest.mark.parametrize("name", ["window size", "field retyped", "field renamed"])
+def test_a_table_that_is_renamed_and_redefined_is_rebuilt(name):
+    old, new, _ = CHANGES[name]
+    [change] = compare(old, {**new, "table": "u"})
+    assert (change.kind, change.is_plain_rename) == ("table_renamed", False)
+
+
 @pytest.mark.parametrize("declare", [counters, joins])
 def test_a_renamed_table_does_not_get_the_state_of_a_removed_twin(declare):
     changes = compare(partial(declare, {"a": "s", "b": "t"}), partial(declare, {"b": "u"}))
