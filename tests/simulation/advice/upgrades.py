@@ -91,12 +91,13 @@ def another_event_time_behind_an_intermediate_topic(shop):
     assert times == [b'["retimed",10000]'] * len(CARDS)
 
 
-def _regrouped(app, *, name, delay_s=0):
+def _regrouped(app, *, name, delay_s=0, check=lambda _: None):
     balance, totals = app.Table("balance", default=int), topic(app, "totals")
 
-    @app.agent(topic(app, "payments"), name="payments")
+    @app.agent(topic(app, "payments"), name="payments", on_error="dead_letter")
     async def _(stream):
         async for card, cents in stream.group_by(get_record_key, name=name).items():
+            check(cents)
             await asyncio.sleep(delay_s)
             balance[card] += cents
             await totals.send(key=card, value=balance[card])
@@ -110,6 +111,23 @@ def renamed_group_by(shop):
     shop.deploy(renamed := partial(_regrouped, name="b"), 2, **settings)
     shop.start()
     _reset_and_cut_over(shop, shop.run(CUTOVER, 4), renamed, **settings)
+
+
+@follows("cannot replay them")
+def dead_letters_behind_a_group_by_are_replayed_before_a_rebuild(shop):
+    fixed = partial(_regrouped, name="a")
+    shop.deploy(partial(fixed, check=fail))
+    old = _start_both(shop, fixed, after="shop")
+    shop.sleep(2)
+    error = shop.run(CUTOVER, 4)
+    new = shop.worker
+    shop.stop(old)
+    shop.deploy(fixed)
+    shop.start(old)
+    shop.follow(error, "dlq replay", "--accept superseded")
+    shop.worker = new
+    _cut_over(shop)
+    assert len(shop.read("totals")) == 2 * len(CARDS)
 
 
 @follows("These agents are paused")

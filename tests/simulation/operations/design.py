@@ -16,6 +16,9 @@ OPERATIONS = (
     "rollback",
 )
 
+FIRST_SEED_WITH_REBUILDS = 12_400_000
+"""Earlier seeds keep their designs, because tests name some of them."""
+
 
 @dataclass(frozen=True)
 class Step:
@@ -42,7 +45,7 @@ class Design:
     """A wallet application, and what its operator does to it.
 
     Attributes:
-        has_rebuilds: Whether a new version computes its table from the input. No seed draws this.
+        has_rebuilds: Whether a new version computes its table from the input.
     """
 
     steps: tuple[Step, ...]
@@ -81,4 +84,7 @@ def draw_design(seed: int) -> Design:
     features = [random.random() < share for share in (0.5, 0.4, 0.6, 0.4, 0.5)]
     workers = 2 if random.random() < 0.2 else 1
     partitions = max(workers, random.choice((1, 1, 2)))
-    return Design(tuple(steps), *features, workers, partitions)
+    # The input alone explains neither imported balances nor the places of rescaled keys.
+    can_rebuild = {"import", "rescale"}.isdisjoint(each.operation for each in steps)
+    has_rebuilds = seed >= FIRST_SEED_WITH_REBUILDS and can_rebuild and random.random() < 0.5
+    return Design(tuple(steps), *features, workers, partitions, has_rebuilds)

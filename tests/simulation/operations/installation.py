@@ -55,6 +55,8 @@ class Installation:
         self._terminal = Terminal(simulation, self.surroundings, patch)
 
         def has_bad_payments() -> bool:
+            if design.has_rebuilds and self.other:  # A standby also processes booked payments.
+                return any(each["format"] for each in ledger.payments)
             return any(ledger.payments[each]["format"] for each in ledger.find_unbooked())
 
         def has_outage() -> bool:

@@ -177,7 +177,10 @@ class Operator:
         site, error = self._site, result.error
         if (accepting := _accept_harms(line, result)) != line:
             return accepting
-        if "upgrade finish" in error and site.other and "upgrade finish" not in line:
+        if "that its state lacks" in error and "repair" not in followed:
+            followed.add("repair")
+            self._repair_standby()
+        elif "upgrade finish" in error and site.other and "upgrade finish" not in line:
             self._finish_upgrade()
         elif "dlq replay" in error and "--sent-back-skipped" not in error and "dlq" not in followed:
             followed.add("dlq")
@@ -192,6 +195,13 @@ class Operator:
             followed.add("waited")
             site.settle()
         return line
+
+    def _repair_standby(self) -> None:
+        site, standby = self._site, self._site.other
+        site.stop(*standby.workers)
+        standby.code = replace(standby.code, newest_format=self._newest_format)
+        site.start(*standby.workers)
+        self._execute("repair", "dlq replay MODULE:APP --all --execute", standby)
 
     def _deploy(self, **changes) -> None:
         """Change the code of the active version, by a rolling restart or by a stop and a start."""

@@ -46,8 +46,15 @@ SESSION_S = 2.0
 
 Command = Callable[[EngineRuntime], Awaitable[Any]]
 
-_REORDERED_LIST = re.compile(r"The rebuilt table (list|nested|model)_\w+ is computed from several")
-"""A refusal that is right: timing decides the order of the tags in these tables."""
+_RIGHT_REFUSALS = {
+    r"The rebuilt table (list|nested|model)_\w+ is computed from several": HarmName.REORDERED_INPUT,
+    r"\S+ has dead-lettered \d+ records? in its internal topics": HarmName.LOST_DEAD_LETTERS,
+}
+"""Timing decides the order of the tags in these tables, and no dead letter is ever replayed."""
+
+
+def _find_acceptable_harm(refusal: str) -> HarmName | None:
+    return next((harm for text, harm in _RIGHT_REFUSALS.items() if re.match(text, refusal)), None)
 
 
 class Upgrader:
@@ -249,19 +256,14 @@ class Upgrader:
             self.start_workers(target)
             self._count("inactive_version_restarted")
 
-        options = CutoverOptions(wait_s=WAIT_S)
-
-        async def command(runtime: EngineRuntime) -> None:
+        async def command(runtime: EngineRuntime, accepted: tuple[HarmName, ...] = ()) -> None:
             try:
-                await switch(runtime, options, self._say)
+                await switch(runtime, CutoverOptions(wait_s=WAIT_S, accept=accepted), self._say)
             except DataAtRisk as error:
-                if not all(map(_REORDERED_LIST.match, str(error).splitlines()[:-1])):
+                harms = [_find_acceptable_harm(each) for each in str(error).splitlines()[:-1]]
+                if not (harms and all(harms)):
                     raise
-                await switch(
-                    runtime,
-                    CutoverOptions(wait_s=WAIT_S, accept=[HarmName.REORDERED_INPUT]),
-                    self._say,
-                )
+                await command(runtime, (*accepted, *harms))
 
         self._repeat(operation, command)
         if self._ledger.active is not target and not self._simulation.problems:

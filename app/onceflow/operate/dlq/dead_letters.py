@@ -13,7 +13,7 @@ after a week in an empty group.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from typing import Any, NamedTuple
@@ -33,6 +33,7 @@ from onceflow.engine.metadata.cross_version_dead_letters import (
     ObsoleteDeadLetters,
     get_shadow_replay_id,
 )
+from onceflow.engine.metadata.store import MetadataRecords
 from onceflow.engine.metadata.upgrade_records import find_manifest, find_standby_plan
 from onceflow.engine.runtime.runtime import EngineRuntime, get_runtime
 from onceflow.errors import DataAtRisk
@@ -270,38 +271,39 @@ class RedriveVersionRouter:
         upgrade has replaced that version. If the record came from a repartition topic, this map
         gives the topic in which to replay it.
 
-        The map is empty in two cases:
-
-        - The active version is not the direct successor of ``owner``.
-        - The active version rebuilt a table from the input. In doing so, it has already processed
-          the failed records.
+        The map is empty unless the active version is the direct successor of ``owner``.
         """
         active, metadata = self.family.active, self.family.notes
-        plan = find_standby_plan(metadata[active])
-        # A version that rebuilt a table has already processed the failed records. It could not skip
-        # their replay, because these dead letters do not identify the original input record.
-        if self.family.get_role(self.owner).other != active or plan is None or plan.computed:
+        if self.family.get_role(self.owner).other != active:
             return {}
-        old, new = (
-            self._index_repartition_topics(self.owner),
-            self._index_repartition_topics(active),
-        )
-        return {old[each]: new[each] for each in old.keys() & new.keys()}
+        return map_repartition_topics(self.owner, active, metadata)
 
-    def _index_repartition_topics(self, version: str) -> dict[tuple[str, int], str]:
-        """Return the names of an application version's repartition topics, as a dict.
 
-        Each key is ``(name without the version prefix, partition count)``.
-        """
-        manifest, known = (
-            find_manifest(self.family.notes[version]),
-            self._topics_by_version[version],
-        )
-        return {
-            (name.removeprefix(f"{version}-"), known[name].partition_count): name
-            for name in (() if manifest is None else manifest.repartition_topics)
-            if name in known
-        }
+def map_repartition_topics(
+    old: str, new: str, metadata: Mapping[str, MetadataRecords]
+) -> dict[str, str]:
+    """Return the topics in which version ``new`` takes over the dead letters of version ``old``.
+
+    A version that has rebuilt a table takes over none. It has already processed the failed records,
+    because these dead letters do not identify the original input record.
+    """
+    plan = find_standby_plan(metadata[new])
+    if plan is None or plan.computed:
+        return {}
+    before, now = (_index_repartition_topics(each, metadata[each]) for each in (old, new))
+    return {before[each]: now[each] for each in before.keys() & now.keys()}
+
+
+def _index_repartition_topics(
+    version: str, metadata: MetadataRecords
+) -> dict[tuple[str, int], str]:
+    """Return a version's repartition topics, by their unprefixed names and partition counts."""
+    manifest, known = find_manifest(metadata), metadata.scan(kinds.TOPIC)
+    return {
+        (name.removeprefix(f"{version}-"), known[name].partition_count): name
+        for name in (() if manifest is None else manifest.repartition_topics)
+        if name in known
+    }
 
 
 def _is_marked_as_shadow_failure(dead_letter: DeadLetter) -> bool:

@@ -39,6 +39,7 @@ from onceflow.engine.watermarks.window_timing_settings import has_sessions
 from onceflow.errors import DataAtRisk
 from onceflow.ids import PATTERN_SUFFIX, Partition
 from onceflow.observe.diagnostic_kinds import DiagnosticKind
+from onceflow.operate.dlq.dead_letters import map_repartition_topics
 from onceflow.operate.lag import fetch_last_rescale
 from onceflow.operate.progress_reporting import pluralize
 from onceflow.operate.rescale_aftermath import iter_cutover_blockers
@@ -51,7 +52,11 @@ from onceflow.operate.upgrade.cutover_readiness import (
     find_shared_topics,
     pair_input_offsets,
 )
-from onceflow.operate.upgrade.dead_letter_impact import ShadowFailures, count_shadow_failures
+from onceflow.operate.upgrade.dead_letter_impact import (
+    ShadowFailures,
+    count_shadow_failures,
+    count_unreplayed_failures,
+)
 from onceflow.operate.upgrade.moved_keys import find_changed_counts, iter_changed_keys
 from onceflow.operate.upgrade.rebuild_checks import RebuiltTableChecker, RebuiltTableReport
 from onceflow.operate.upgrade.stranded_input import find_stranded_input
@@ -324,7 +329,8 @@ class CutoverRiskChecker:
         self._deadline_s = deadline_s
         self._runtime = runtime
         self._rebuilds: RebuiltTableChecker | None = None
-        self._no_failures_until: Mapping[Partition, int] | None = None
+        self._harmless_ends: dict[str, Mapping[Partition, int]] = {}
+        """For each version, the end offsets up to which its dead letters block nothing."""
 
     def close(self) -> None:
         """Close the clients."""
@@ -341,6 +347,7 @@ class CutoverRiskChecker:
         risks = CutoverRisks([*find_static_cutover_blockers(progress)], [], [])
         if not is_paused:  # Their results cannot get worse during the pause.
             risks.blockers.extend(await self._find_lasting_blockers(progress))
+        risks.blockers.extend(await self._find_stranded_dead_letters(active, standby))
         failures = await self._count_shadow_failures(standby.name)
         plan = standby.plan
         if plan is not None and plan.computed:
@@ -371,23 +378,45 @@ class CutoverRiskChecker:
             harms.append(Harm(HarmName.MOVED_OUTPUT, "{}. Fix: {}.".format(*copy)))
         return harms + await find_changed_counts(runtime, standby)
 
-    async def _count_shadow_failures(self, standby: str) -> ShadowFailures:
-        """Count the records that failed in the standby version of a blue/green upgrade.
+    async def _find_stranded_dead_letters(
+        self, active: VersionSnapshot, standby: VersionSnapshot
+    ) -> list[Harm]:
+        """Find the records that have failed in an internal topic which nothing takes over."""
+        if standby.plan is None or not standby.notes.scan(kinds.TOPIC):  # It has not run yet.
+            return []
+        metadata = {each.name: each.notes for each in (active, standby)}
+        continued = map_repartition_topics(active.name, standby.name, metadata)
+        topics = {*(active.manifest or Manifest()).repartition_topics} - continued.keys()
+        topics -= standby.notes.scan(kinds.TOPIC).keys()
+        if not (topics and (ends := await self._fetch_unchecked_ends(active.name))):
+            return []
+        if not (count := await count_unreplayed_failures(self._runtime, active.name, topics)):
+            self._harmless_ends[active.name] = ends
+            return []
+        text = (
+            f"{active.name} has dead-lettered {pluralize(count, 'record')} in its internal topics, "
+            f"whose output would be lost, because {standby.name} cannot replay them. Fix the cause "
+            f"in {active.name}, and run 'onceflow dlq replay MODULE:APP --all --execute' with its "
+            "code first."
+        )
+        return [Harm(HarmName.LOST_DEAD_LETTERS, text)]
 
-        Counting reads the standby's dead-letter topic. If the count is zero, the topic is not
-        read again until it grows.
-        """
+    async def _count_shadow_failures(self, standby: str) -> ShadowFailures:
+        if not (ends := await self._fetch_unchecked_ends(standby)):
+            return ShadowFailures()
+        if not any(counts := await count_shadow_failures(self._runtime, standby)):
+            self._harmless_ends[standby] = ends
+        return counts
+
+    async def _fetch_unchecked_ends(self, version: str) -> Mapping[Partition, int]:
+        """Return the end offsets of a version's dead-letter topic, if it has to be read."""
         admin = self._runtime.clients.admin
-        topics = await admin.describe_topics([dead_letter_topic_name(standby)])
+        topics = await admin.describe_topics([dead_letter_topic_name(version)])
         partitions = [
             Partition(t.name, n) for t in topics.values() for n in range(t.partition_count)
         ]
         ends = await admin.fetch_end_offsets(partitions) if partitions else {}
-        if not any(ends.values()) or ends == self._no_failures_until:
-            return ShadowFailures()
-        counts = await count_shadow_failures(self._runtime, standby)
-        self._no_failures_until = None if any(counts) else ends
-        return counts
+        return ends if any(ends.values()) and ends != self._harmless_ends.get(version) else {}
 
 
 def _add_shadow_failures(
