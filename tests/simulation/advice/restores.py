@@ -570,7 +570,7 @@ def restore_after_a_reset_has_forwarded_records(shop):
     shop.run(f"rescale MODULE:APP payments=4 {options}")
     shop.work()
     before = save(shop)
-    shop.run("reset MODULE:APP --execute")
+    shop.run("reset MODULE:APP --execute --accept reordered_input")
     shop.work()
     refuse(shop, before)
     shop.run(save(shop, "tuesday"))

@@ -108,6 +108,7 @@ def renamed_group_by(shop):
     settings = {"upgrade_from": "shop", "rebuild": ["balance"]}
     _start_both(shop, partial(_regrouped, name="a", delay_s=3), **settings)
     shop.stop()
+    settings["ignore_diagnostics"] = ["records_left_behind"]  # Otherwise it would not start.
     shop.deploy(renamed := partial(_regrouped, name="b"), 2, **settings)
     shop.start()
     _reset_and_cut_over(shop, shop.run(CUTOVER, 4), renamed, **settings)
