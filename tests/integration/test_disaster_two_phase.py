@@ -152,12 +152,13 @@ def test_restore_with_two_phase_commit(shop_of, private_postgres):
     error = shop.read_error(shop.execute(WORKER))
     assert affected_offsets(error) == {(shop.topic, 0): range(10, 20)}
 
-    def is_reset():
-        command = shop.execute(reset.replace("payments:", f"{shop.topic}:"))
-        assert command.wait() == 0 or "member" in command.log(), command.tail()
-        return command.wait() == 0
+    def is_loss_kept():
+        command = shop.execute("onceflow reset shop:app --keep-tables --to kept --execute")
+        assert command.wait() == 4, command.tail()
+        return f"{shop.topic}[0] from 10" in command.log()
 
-    until(is_reset, shop.tails)
+    until(is_loss_kept, shop.tails)
+    assert shop.execute(reset.replace("payments:", f"{shop.topic}:")).wait() == 0, shop.tails()
     worker = shop.start_worker()
     shop.wait_for((4, 19))
     assert worker.stop() == 0

@@ -107,7 +107,13 @@ class ResetCliOptions:
     ] = False
     accept: Annotated[
         list[str] | None,
-        accept_option(*REWIND_HARMS, HarmName.REORDERED_INPUT, HarmName.SKIPPED_CALLS),
+        accept_option(
+            *REWIND_HARMS,
+            HarmName.REORDERED_INPUT,
+            HarmName.SKIPPED_CALLS,
+            HarmName.LOST_DEAD_LETTERS,
+            HarmName.UNDELIVERED_ROWS,
+        ),
     ] = None
     endpoints: Endpoints = None
     timeout_s: TimeoutOption = 30.0

@@ -19,6 +19,7 @@ from onceflow.operate.repair.changelog_check import (
 from onceflow.operate.repeated_effects import iter_row_harms, iter_upsert_notices
 from onceflow.operate.replayed_copies import find_separated_copies
 from onceflow.operate.reset.execute import collect_app_state
+from onceflow.operate.reset.forgotten_losses import find_forgotten_losses
 from onceflow.operate.reset.idempotency_keys import (
     add_unrecorded_move_to_reset_plan,
     iter_key_harms,
@@ -86,6 +87,7 @@ async def review_reset(
         *await find_separated_copies(runtime, plan, state, skips_copies=request.skips_replayed),
         *await asyncio.to_thread(list, iter_row_harms(runtime, _ROWS, sinks)),
         *iter_key_harms(runtime, plan, request, state),
+        *await find_forgotten_losses(runtime, plan, state),
     ]
     plan = replace(plan, harms=harms)
     if is_executed and not plan.list_refusals():

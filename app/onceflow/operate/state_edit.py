@@ -128,6 +128,8 @@ def plan_state_edit(
             f"{table.name} has several entries for this key: {places}. Nothing was changed. "
             "Select one with --partition, and write the key exactly as shown here."
         )
+    if not found and value is not None:
+        _check_entries_follow_their_keys(runtime.clients.config, source)
     [((number, store_key), before)] = found.items() or [(_locate_new_row(table, source, key), None)]
     if before is not None and is_row_expired(before, 0, source.ttl_cutoffs_ms.get(number)):
         _check_no_pending_on_expire(table, key)
@@ -172,6 +174,29 @@ def _find_matching_rows(
                 (number, k): row for k, row in zip(keys, values, strict=True) if k in encodings
             }
     return {place: row for place, row in rows.items() if row is not None}
+
+
+def _check_entries_follow_their_keys(config: ClientConfig, source: TableChangelogSource) -> None:
+    """Raise `ConfigError` if the stored entries show that a key does not decide its partition."""
+    table, count = (
+        ChangelogRowAccessor(source.table, source.topic, source.shape),
+        len(source.numbers),
+    )
+    for number in source.numbers if count > 1 else ():
+        misplaced: set[bytes] = set()
+        for keys, values in table.iter_changes(config, number):
+            for key, row in zip(keys, values, strict=True):
+                if row is None:  # A rescale has moved it.
+                    misplaced.discard(key)
+                elif partition_for(source.shape.record_key(key), count) != number:
+                    misplaced.add(key)
+        if misplaced := misplaced - table.get_metadata_keys():
+            raise ConfigError(
+                f"The partition of a new entry of {source.table} is unknown: the entry "
+                f"{min(misplaced).decode(errors='replace')} is not in the partition that murmur2 "
+                "selects for its key. Nothing was changed. Add --partition with the partition of "
+                "the input records that use this entry."
+            )
 
 
 def _locate_new_row(

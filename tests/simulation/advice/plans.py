@@ -7,6 +7,7 @@ import re
 import sqlite3
 from contextlib import closing
 from functools import partial
+from zlib import crc32
 
 from onceflow.simulation.sinks import SimulatedDatabase
 from onceflow.sinks import SQLite
@@ -22,7 +23,9 @@ def read_plan(shop, *options):
     return plan, [each["action"] for each in plan["steps"] if not each["is_optional"]]
 
 
-def regrouped(app, *, name="shop.book", table="balance", has_bug=False, group="card"):
+def regrouped(
+    app, *, name="shop.book", table="balance", has_bug=False, group="card", on_error="stop"
+):
     balance, totals = app.Table(table, default=int), topic(app, "totals")
     payments = topic(app, "payments")
 
@@ -33,7 +36,9 @@ def regrouped(app, *, name="shop.book", table="balance", has_bug=False, group="c
             balance[event.key] += event.value
             await totals.send(key=event.key, value=balance[event.key])
 
-    app.agent(app.group_by(payments, get_record_key, name=group), name=name, on_error="stop")(book)
+    app.agent(app.group_by(payments, get_record_key, name=group), name=name, on_error=on_error)(
+        book
+    )
 
 
 def crash(shop, declare):
@@ -81,6 +86,64 @@ def crashed_version_has_a_backlog(shop):
     shop.stop()
     shop.deploy(partial(regrouped, group="other"))
     shop.work()
+
+
+def dead_letter_behind_a_group_by(shop):
+    shop.deploy(partial(regrouped, has_bug=True, on_error="dead_letter"))
+    shop.start()
+    shop.pay()
+    shop.stop()
+
+
+@follows()
+def dead_letters_of_a_removed_topic_are_replayed_first(shop):
+    shop.simulation.is_expected_exit = lambda ended: ended.code == 2
+    dead_letter_behind_a_group_by(shop)
+    shop.deploy(renamed := partial(regrouped, group="other"))
+    shop.start()
+    error = read_refusal(shop, "dead_letters_left_behind")
+    assert "$ onceflow dlq replay MODULE:APP --all --execute  # with the old code" in error
+    shop.deploy(regrouped)
+    shop.start()
+    shop.run("dlq replay MODULE:APP --all --execute")
+    shop.sleep(2)
+    shop.stop()
+    shop.deploy(renamed)
+    shop.work()
+
+
+@follows()
+def discarded_dead_letters_do_not_hold_up_a_deployment(shop):
+    dead_letter_behind_a_group_by(shop)
+    shop.run("dlq discard MODULE:APP --all --execute")
+    shop.expected.clear()
+    shop.deploy(partial(regrouped, group="other"))
+    shop.work()
+
+
+@follows("would become obsolete")
+def partial_reset_keeps_the_dead_letters_of_an_internal_topic(shop):
+    dead_letter_behind_a_group_by(shop)
+    shop.deploy(regrouped)
+    reset = "reset MODULE:APP --offset payments:0=1 --execute"
+    error = shop.run(reset, 4)
+    shop.start()
+    shop.follow(error, "dlq replay")
+    shop.sleep(2)
+    shop.expect_exact()
+    shop.stop()
+    shop.run(reset)
+
+
+@follows()
+def new_entry_needs_a_partition_if_keys_do_not_decide_it(shop):
+    for card in CARDS:
+        shop.kafka.append("payments", card.encode(), b"5", partition=crc32(card.encode()) % 2)
+    shop.stop(shop.start())
+    command = "state set MODULE:APP balance yan 7 --execute"
+    assert "Add --partition" in shop.run(command, 2)
+    shop.run(f"{command} --partition 1")
+    shop.run(f"state set MODULE:APP balance {CARDS[0]} 6 --execute")
 
 
 @follows()

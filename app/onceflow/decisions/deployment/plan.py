@@ -9,7 +9,7 @@ from enum import StrEnum, auto
 from typing import Final
 
 from onceflow.decisions.deployment.input_changes import describe_topics_in_former_time
-from onceflow.decisions.deployment.rules import Change, ChangeKind, Method
+from onceflow.decisions.deployment.rules import LEFTOVERS, Change, ChangeKind, Method
 
 _ADDITIONS: Final = frozenset({ChangeKind.SINK_COLUMN_ADDED})
 _REPLACEMENTS: Final = frozenset({ChangeKind.SINK_TABLE_CHANGED, ChangeKind.OUTBOX_TABLE_CHANGED})
@@ -190,9 +190,7 @@ def needs_reset(method: Method, changes: Sequence[Change], situation: Situation)
     """Return whether misplaced keys leave state or records that no code can process any more."""
     removed = {e.topic for e in changes if e.kind is ChangeKind.INTERNAL_TOPIC_REMOVED}
     is_stuck = any(
-        e.kind is ChangeKind.RECORDS_LEFT_BEHIND
-        and e.topic in removed
-        and not e.is_accepted(situation.ignored)
+        e.kind in LEFTOVERS and e.topic in removed and not e.is_accepted(situation.ignored)
         for e in changes
     )
     return situation.is_refused and (method is Method.REBUILD or is_stuck)
@@ -201,7 +199,7 @@ def needs_reset(method: Method, changes: Sequence[Change], situation: Situation)
 def _needs_old_workers(method: Method, changes: Sequence[Change], situation: Situation) -> bool:
     """Return whether the running version has to process, deliver or commit something first."""
     found = {each.kind for each in changes if not each.is_accepted(situation.ignored)}
-    backlogs = {ChangeKind.RECORDS_LEFT_BEHIND, ChangeKind.PARTITIONS_ADDED}
+    backlogs = {*LEFTOVERS, ChangeKind.PARTITIONS_ADDED}
     has_backlog = not backlogs.isdisjoint(found)
     may_get_backlog = situation.is_running and not situation.has_failed
     return (
@@ -225,6 +223,17 @@ def _iter_steps_with_old_workers(
     if situation.has_failed or situation.is_killed or not situation.is_running:
         text = "Start the workers of the running version again."
         yield Step(Action.START_WORKERS, text, situation.build_command("worker"), Code.RUNNING)
+    if any(
+        each.kind is ChangeKind.DEAD_LETTERS_LEFT_BEHIND and not each.is_accepted(situation.ignored)
+        for each in changes
+    ):
+        yield Step(
+            Action.RUN,
+            "Remove the cause of the dead letters from the running version, and replay them. Or "
+            "discard them with 'onceflow dlq discard'.",
+            situation.build_command("dlq replay", "--all", "--execute"),
+            Code.RUNNING,
+        )
     if method is Method.REBUILD:
         yield from _iter_upgrade_steps(changes, situation)
     else:

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from onceflow.decisions.deployment.plan import get_method
-from onceflow.decisions.deployment.rules import Change, ChangeKind, Method
+from onceflow.decisions.deployment.rules import LEFTOVERS, Change, ChangeKind, Method
 
 _UNDONE_CHANGES: Final = frozenset(
     {
@@ -14,7 +14,7 @@ _UNDONE_CHANGES: Final = frozenset(
         ChangeKind.TABLE_REDECLARED,
         ChangeKind.OUTBOX_SINK_REMOVED,
         ChangeKind.TWO_PHASE_SINK_REMOVED,
-        ChangeKind.RECORDS_LEFT_BEHIND,
+        *LEFTOVERS,
         ChangeKind.RECORDS_ABANDONED,
     }
 )
@@ -40,6 +40,6 @@ def list_harmful_changes(
 
 def _is_harmful(change: Change, ignored: Sequence[str], *, has_peers: bool) -> bool:
     method = get_method(change, ignored)
-    if change.rule.needs_acceptance or change.kind is ChangeKind.RECORDS_LEFT_BEHIND:
+    if change.rule.needs_acceptance or change.kind in LEFTOVERS:
         return not change.is_accepted(ignored)
     return method is Method.REBUILD or (has_peers and not method.is_rolling)

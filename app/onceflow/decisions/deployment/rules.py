@@ -63,6 +63,7 @@ class ChangeKind(StrEnum):
     INTERNAL_TOPIC_REMOVED = auto()
     OUTBOX_SINK_REMOVED = auto()
     RECORDS_LEFT_BEHIND = auto()
+    DEAD_LETTERS_LEFT_BEHIND = auto()
     PARTITIONS_ADDED = auto()
 
     TABLE_RENAMED = auto()
@@ -79,6 +80,10 @@ class ChangeKind(StrEnum):
     RECORD_ID_CHANGED = auto()
     JOIN_PARTNER_CHANGED = auto()
     KEY_INDEX_ADDED = auto()
+
+
+LEFTOVERS: Final = ChangeKind.RECORDS_LEFT_BEHIND, ChangeKind.DEAD_LETTERS_LEFT_BEHIND
+"""The kinds that say what waits for a removed part now."""
 
 
 class Rule(NamedTuple):
@@ -254,6 +259,12 @@ RULES: Final[Mapping[ChangeKind, Rule]] = {
         Method.DRAIN_FIRST,
         "Remove a part for which records or rows wait now",
         "Only the running version can process them.",
+        _LEFT_BEHIND,
+    ),
+    ChangeKind.DEAD_LETTERS_LEFT_BEHIND: Rule(
+        Method.DRAIN_FIRST,
+        "Remove an internal topic whose dead letters are neither replayed nor discarded",
+        "Only the running version can replay them.",
         _LEFT_BEHIND,
     ),
     ChangeKind.PARTITIONS_ADDED: Rule(

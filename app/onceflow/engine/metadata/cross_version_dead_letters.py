@@ -188,10 +188,10 @@ class ObsoleteDeadLetters:
 
     def __init__(self, metadata: MetadataRecords) -> None:
         self._ranges: dict[tuple[str, str, int], list[tuple[int, int]]] = {}
-        for version, queue_id, number, first, last in metadata.scan(kinds.OBSOLETE_DEAD_LETTERS):
-            self._ranges.setdefault((version, queue_id, number), []).append((first, last))
-        for ranges in self._ranges.values():
-            ranges.sort()
+        for each in sorted(metadata.scan(kinds.OBSOLETE_DEAD_LETTERS)):
+            ranges = self._ranges.setdefault((each.version, each.queue_id, each.number), [])
+            # After a restore, a range can lie within an earlier one, whose end it then takes over.
+            ranges.append((each.first, max(each.last, ranges[-1][1] if ranges else 0)))
 
     def is_obsolete(self, version: str, queue_id: str, position: tuple[int, int]) -> bool:
         """Return whether a reset has made a dead-letter record obsolete.
@@ -204,7 +204,6 @@ class ObsoleteDeadLetters:
         """
         number, offset = position
         ranges = self._ranges.get((version, queue_id, number), [])
-        # The ranges do not overlap: a reset leaves out the dead letters that are already obsolete.
         index = bisect_right(ranges, offset, key=lambda each: each[0])
         return index > 0 and offset <= ranges[index - 1][1]
 

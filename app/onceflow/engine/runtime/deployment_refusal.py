@@ -20,7 +20,7 @@ from onceflow.decisions.deployment.plan import (
     plan_deployment,
 )
 from onceflow.decisions.deployment.refusals import list_harmful_changes
-from onceflow.decisions.deployment.rules import Change, ChangeKind, Method
+from onceflow.decisions.deployment.rules import LEFTOVERS, Change, ChangeKind, Method
 from onceflow.engine.metadata import kinds
 from onceflow.engine.runtime.deployment_planning import assess_deployment, create_situation
 from onceflow.engine.runtime.deployment_review import DeploymentReview
@@ -124,7 +124,7 @@ async def _judge_start(
         is_certain = not offsets or offsets != first_offsets or env.monotonic() > until_s
         if (metadata := await backup.read_stable_metadata()).get(kinds.MANIFEST) != review.stored:
             review, first_offsets = await DeploymentReview.create(components, metadata), None
-        elif (harms and is_certain) or context.is_stopping:
+        elif harms and (is_certain or context.is_stopping):
             return review, harms
 
 
@@ -168,7 +168,7 @@ def _get_kind(change: Change, ignored: Sequence[str]) -> DiagnosticKind:
 
 def _describe(change: Change, ignored: Sequence[str]) -> str:
     needs_stop = get_method(change, ignored) in (Method.STOP_AND_START, Method.DRAIN_FIRST)
-    has_cause = change.kind in (ChangeKind.RECORDS_LEFT_BEHIND, ChangeKind.TWO_PHASE_SINK_REMOVED)
+    has_cause = change.kind in (*LEFTOVERS, ChangeKind.TWO_PHASE_SINK_REMOVED)
     cause = ", and workers of the previous version still run" * (needs_stop and not has_cause)
     return f"{change.kind} ({change.subject}): {change.detail}{cause}. {change.rule.effect}"
 

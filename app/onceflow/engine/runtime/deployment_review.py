@@ -6,6 +6,7 @@ ones. The start of an unchanged program sends no request for it.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property
@@ -55,6 +56,7 @@ from onceflow.engine.runtime.topology_description import (
     select_written_topics,
 )
 from onceflow.engine.runtime.unread_records import count_unread_records
+from onceflow.engine.upgrade.dead_letter_reader import read_waiting_dead_letters
 from onceflow.engine.upgrade.manifest import build_table_definitions
 from onceflow.engine.upgrade.pending_marks import map_pending_topics
 from onceflow.engine.upgrade.program_definition import describe_program
@@ -257,7 +259,21 @@ class DeploymentReview:
         sinks = {each.subject for each in altered if each.kind is ChangeKind.OUTBOX_TABLE_CHANGED}
         topics = {topic for name, topic in self.before.sinks.items() if name in sinks}
         topics |= {each.topic for each in changes if each.kind in _REMOVALS}
-        return changes + await self._find_unread_records(topics | self._list_abandoned_topics())
+        removed = {e.topic for e in changes if e.kind is ChangeKind.INTERNAL_TOPIC_REMOVED}
+        changes += await self._find_unread_records(topics | self._list_abandoned_topics())
+        return changes + (await self._find_dead_letters(removed) if removed else [])
+
+    async def _find_dead_letters(self, topics: set[str]) -> list[Change]:
+        """Return what has failed in ``topics``, which the new code does not read."""
+        clients, counts = self._components.clients, Counter[str]()
+        with suppress(ConfigError):  # The ACLs of workers need not let them read dead letters.
+            waiting = await read_waiting_dead_letters(clients, self.app_id, self._metadata)
+            counts.update(each.source.topic for each in waiting if each.source.topic in topics)
+        kind = ChangeKind.DEAD_LETTERS_LEFT_BEHIND
+        return [
+            Change(kind, name, f"{count} of its records wait in the dead-letter queue", name)
+            for name, count in sorted(counts.items())
+        ]
 
     async def _find_state_changes(self) -> list[Change]:
         """Return `state_changes`, without a ``group_by()`` that only undoes an input's growth."""

@@ -19,6 +19,7 @@ from onceflow.engine.context.worker_context import (
     dead_letter_topic_name,
     offset_backup_topic_name,
 )
+from onceflow.engine.failures.dead_letter_receipts import parse_receipts, receipt_topic_name
 from onceflow.engine.failures.dead_letters import iter_agent_dead_letters
 from onceflow.engine.metadata import kinds
 from onceflow.engine.metadata.cross_version_dead_letters import (
@@ -180,6 +181,31 @@ class DeadLetterReader:
             )
             self._queue_id = topic.topic_id
         return sorted(found, key=lambda each: each.place)
+
+
+async def read_waiting_dead_letters(
+    clients: KafkaClients, version: str, metadata: MetadataRecords
+) -> list[DeadLetterLocation]:
+    """Return the dead letters of a version's agents that still need a replay to have an effect.
+
+    These failed while it was active, and are neither replayed, discarded nor obsolete.
+    """
+    obsolete = ObsoleteDeadLetters(metadata)
+    failures = await DeadLetterReader(clients, version).read_new_dead_letters()
+    failures = [each for each in failures if not (each.is_shadow or each in obsolete)]
+    topic = receipt_topic_name(dead_letter_topic_name(version))
+    if not (failures and await clients.admin.describe_topics([topic])):
+        return failures
+    receipts: dict[tuple[tuple[int, int], bool], bytes | None] = {}
+
+    def collect_receipts(run: RecordRun) -> None:
+        for place, is_discard, value in parse_receipts(failures[0].queue_id, run):
+            receipts[place, is_discard] = value
+
+    starts = {Partition(topic, 0): LOG_START}
+    await asyncio.to_thread(_read_to_end, clients, starts, collect_receipts)
+    settled = {place for (place, _), value in receipts.items() if value is not None}
+    return [each for each in failures if each.place not in settled]
 
 
 class ShadowSkippedRecordTracker:

@@ -46,7 +46,7 @@ _SINKS_ARE_UNKNOWN: Final = (
 
 _RESET_IS_UNKNOWN: Final = (
     "Whether the input still has every record that the tables depend on. Run the reset without "
-    "--execute first: it warns if not."
+    "--execute first: it refuses if not."
 )
 
 
@@ -174,7 +174,7 @@ def _iter_unknown_of_rebuild(plan: ShadowPlan) -> Iterator[str]:
     if computed := sorted({e.definition.owner or name for name, e in plan.computed.items()}):
         yield (
             f"Whether the input still has every record that {', '.join(computed)} depends on. The "
-            "cutover checks that, and changes nothing if not."
+            "cutover refuses a rebuilt table that lacks some. A new one has what the input retains."
         )
 
 
@@ -208,11 +208,6 @@ def _iter_unknown_of_changes(
 ) -> Iterator[str]:
     if {ChangeKind.TOPIC_ADDED, ChangeKind.INPUT_REMOVED} <= kinds_found and review.new.tables:
         yield "Whether a topic that replaces an input is keyed and partitioned like that input."
-    if ChangeKind.INTERNAL_TOPIC_REMOVED in kinds_found:
-        yield (
-            "Whether you need dead letters from a removed topic. Only the running version can "
-            "replay them, so do that first ('onceflow dlq list')."
-        )
     if ChangeKind.PARTITIONS_ADDED in kinds_found:
         yield (
             "Whether the rescale is possible, or needs --record-key. Run its command without "

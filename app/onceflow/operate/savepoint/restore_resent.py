@@ -170,7 +170,7 @@ def _iter_lost_letters(plan: RestorePlan, family: AppVersionFamily) -> Iterator[
         each.version
         for owner, metadata in family.notes.items()
         for each in metadata.scan(kind).keys() - saved.keys()
-        if owner != plan.app_id or each.version in retired
+        if each.version in family.former and (owner != plan.app_id or each.version in retired)
         if each.first < _find_cut(plan, each.version, each.number, each.queue_id)
     }
     if versions and not plan.request.start_at:

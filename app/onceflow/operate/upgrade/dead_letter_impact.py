@@ -3,7 +3,7 @@
 - Reset: the application may read a failed record again. If that record was also replayed
   from the DLQ, the application would process it twice.
 - Cutover: if the standby version failed on a record, the standby's state lacks that
-  record. A record that failed in an internal topic of the active version may need that version.
+  record.
 - Removal of a version: the list of the version's failed records must be kept. A later
   version may rebuild a table from the input, and needs the list to skip those records.
 """
@@ -166,19 +166,6 @@ async def count_shadow_failures(runtime: EngineRuntime, standby: str) -> ShadowF
     not_replayed = sum(each.place not in receipts for each in lacking)
     unprocessed = await _count_unprocessed_records(runtime, standby, present)
     return ShadowFailures(not_replayed + unprocessed, len(lost))
-
-
-async def count_unreplayed_failures(
-    runtime: EngineRuntime, active: str, topics: Collection[str]
-) -> int:
-    """Count the records of ``topics`` that failed in the active version, and await a replay."""
-    family = await read_version_family(runtime, active)
-    obsolete = ObsoleteDeadLetters(family.inherited_metadata)
-    return sum(
-        each.source.topic in topics
-        and not (each.was_replayed or each.is_shadow or each in obsolete)
-        for each in await read_agent_failures(runtime, family, active)
-    )
 
 
 async def _count_unprocessed_records(

@@ -26,6 +26,7 @@ from onceflow.decisions.deployment.input_changes import (
 from onceflow.decisions.harms import Harm, HarmName, list_refusals
 from onceflow.decisions.upgrade.cutover import WindowClosingProgress, window_overlap_ms
 from onceflow.decisions.upgrade.table_manifest import Manifest, ShadowPlan, TableTreatment
+from onceflow.engine.clients.topic_creation import REPARTITION_SUFFIX
 from onceflow.engine.context.upgrade_role_enforcement import (
     map_renamed_tables_and_agents,
     merge_closed_windows,
@@ -34,6 +35,10 @@ from onceflow.engine.context.worker_context import dead_letter_topic_name
 from onceflow.engine.event_time.grid_windows import load_grid
 from onceflow.engine.metadata import kinds
 from onceflow.engine.runtime.program_checks import describe_standby_copy
+from onceflow.engine.upgrade.dead_letter_reader import (
+    get_previously_active_versions,
+    read_waiting_dead_letters,
+)
 from onceflow.engine.upgrade.pending_marks import map_pending_topics
 from onceflow.engine.watermarks.window_timing_settings import has_sessions
 from onceflow.errors import DataAtRisk
@@ -55,12 +60,12 @@ from onceflow.operate.upgrade.cutover_readiness import (
 from onceflow.operate.upgrade.dead_letter_impact import (
     ShadowFailures,
     count_shadow_failures,
-    count_unreplayed_failures,
 )
 from onceflow.operate.upgrade.moved_keys import find_changed_counts, iter_changed_keys
 from onceflow.operate.upgrade.rebuild_checks import RebuiltTableChecker, RebuiltTableReport
 from onceflow.operate.upgrade.stranded_input import find_stranded_input
 from onceflow.operate.upgrade.version_state_reader import VersionPairReader, VersionSnapshot
+from onceflow.operate.upgrade_version_history import read_version_family
 
 if TYPE_CHECKING:
     from onceflow.engine.runtime.runtime import EngineRuntime
@@ -382,24 +387,29 @@ class CutoverRiskChecker:
         self, active: VersionSnapshot, standby: VersionSnapshot
     ) -> list[Harm]:
         """Find the records that have failed in an internal topic which nothing takes over."""
-        if standby.plan is None or not standby.notes.scan(kinds.TOPIC):  # It has not run yet.
+        kept = {*standby.notes.scan(kinds.TOPIC)}
+        if standby.plan is None or not kept:  # It has not run yet.
             return []
         metadata = {each.name: each.notes for each in (active, standby)}
-        continued = map_repartition_topics(active.name, standby.name, metadata)
-        topics = {*(active.manifest or Manifest()).repartition_topics} - continued.keys()
-        topics -= standby.notes.scan(kinds.TOPIC).keys()
-        if not (topics and (ends := await self._fetch_unchecked_ends(active.name))):
-            return []
-        if not (count := await count_unreplayed_failures(self._runtime, active.name, topics)):
-            self._harmless_ends[active.name] = ends
-            return []
-        text = (
-            f"{active.name} has dead-lettered {pluralize(count, 'record')} in its internal topics, "
-            f"whose output would be lost, because {standby.name} cannot replay them. Fix the cause "
-            f"in {active.name}, and run 'onceflow dlq replay MODULE:APP --all --execute' with its "
-            "code first."
-        )
-        return [Harm(HarmName.LOST_DEAD_LETTERS, text)]
+        kept.update(map_repartition_topics(active.name, standby.name, metadata))
+        internal = {*(active.manifest or Manifest()).repartition_topics}
+        former = get_previously_active_versions(active.notes).keys() - {standby.name}
+        harms: list[Harm] = []
+        for name in (active.name, *sorted(former)):
+            if name == active.name and internal <= kept:
+                continue
+            if not (ends := await self._fetch_unchecked_ends(name)):
+                continue
+            obsolete = active.notes | standby.notes
+            if name != active.name:
+                obsolete = (await read_version_family(self._runtime)).inherited_metadata
+            waiting = await read_waiting_dead_letters(self._runtime.clients, name, obsolete)
+            topics = [each.source.topic for each in waiting if each.source.topic not in kept]
+            if count := sum(e in internal or e.endswith(REPARTITION_SUFFIX) for e in topics):
+                harms.append(_describe_stranded_letters(count, name, active.name, standby.name))
+            else:
+                self._harmless_ends[name] = ends
+        return harms
 
     async def _count_shadow_failures(self, standby: str) -> ShadowFailures:
         if not (ends := await self._fetch_unchecked_ends(standby)):
@@ -417,6 +427,16 @@ class CutoverRiskChecker:
         ]
         ends = await admin.fetch_end_offsets(partitions) if partitions else {}
         return ends if any(ends.values()) and ends != self._harmless_ends.get(version) else {}
+
+
+def _describe_stranded_letters(count: int, owner: str, active: str, standby: str) -> Harm:
+    option = f" --of {owner}" * (owner != active)
+    text = (
+        f"{owner} has dead-lettered {pluralize(count, 'record')} in its internal topics, whose "
+        f"output would be lost, because {standby} cannot replay them. Fix the cause in {active}, "
+        f"and first run 'onceflow dlq replay MODULE:APP --all --execute{option}' with its code."
+    )
+    return Harm(HarmName.LOST_DEAD_LETTERS, text)
 
 
 def _add_shadow_failures(
