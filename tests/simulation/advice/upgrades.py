@@ -131,6 +131,20 @@ def dead_letters_behind_a_group_by_are_replayed_before_a_rebuild(shop):
     assert len(shop.read("totals")) == 2 * len(CARDS)
 
 
+@follows(" --of ")
+def dead_letters_of_a_former_version_are_replayed_before_the_next_cutover(shop):
+    fixed = partial(_regrouped, name="a")
+    shop.deploy(partial(fixed, check=fail))
+    first = _start_both(shop, fixed)
+    shop.run(CUTOVER)
+    shop.stop(first)
+    second = shop.worker
+    shop.deploy(fixed, 3, upgrade_from="shop-v2")
+    shop.start(shop.add_machine(3))
+    shop.follow(shop.run(CUTOVER, 4), "dlq replay", on=second)
+    _cut_over(shop)
+
+
 @follows("These agents are paused")
 def paused_agent(shop):
     old = _start_both(shop)

@@ -96,6 +96,6 @@ def _describe_lost_rows(sink: str, missed: Mapping[Partition, range]) -> str:
     )
     return (
         f"Committed rows are missing in the sink {sink}, and workers would no longer report that. "
-        f"The reset does not process their input again: {offsets}. Follow 'onceflow docs "
-        "disaster-recovery#restore-with-two-phase-commit'."
+        f"The reset does not process their input again: {offsets}. Follow "
+        "'onceflow docs disaster-recovery#restore-with-two-phase-commit'."
     )

@@ -31,6 +31,7 @@ from onceflow.decisions.commit.offset_metadata_codec import (
 )
 from onceflow.decisions.harms import Harm, list_refusals
 from onceflow.decisions.order.sort_state import SortState
+from onceflow.decisions.rescale_plan import Backlog
 from onceflow.engine.clients.topic_creation import REPARTITION_SUFFIX
 from onceflow.engine.context.worker_context import wall_ms
 from onceflow.engine.metadata.first_topic_ids import find_first_topic_ids, iter_first_id_records
@@ -492,7 +493,7 @@ def find_first_reads(plan: ResetPlan, state: StoppedAppState) -> dict[Partition,
 
     An offset that stays in a rescale's backlog comes after all that was processed before.
     """
-    backlogs = state.rescale.backlogs if state.rescale else {}
+    backlogs = state.rescale.backlogs if state.rescale else dict[Partition, Backlog]()
     return {
         p: backlogs[p].resume if before == after < 0 and p in backlogs else after
         for p, before, after in plan.moves
