@@ -22,6 +22,7 @@ _SETTLE_S = 1
 FINAL_REFUSALS = (
     "use a savepoint from after",
     "use a later savepoint",
+    "A later savepoint includes them",
     "restore a savepoint instead",
 )
 """Advice which means that the operation cannot be done."""

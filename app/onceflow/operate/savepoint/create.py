@@ -22,7 +22,6 @@ from onceflow.engine.clients.changelog_inspection import DELETE_RETENTION_MS
 from onceflow.engine.clients.rescale_state_storage import encode_rescale_state
 from onceflow.engine.execution.batch_slicing import filter_record_run
 from onceflow.engine.metadata.fates import select_saved_records
-from onceflow.engine.metadata.kinds import OBSOLETE_DEAD_LETTERS
 from onceflow.engine.metadata.stored_facts import CURRENT_RELEASE
 from onceflow.engine.metadata.upgrade_records import describe_stored_tables
 from onceflow.engine.ordering.sort_buffer import to_rows
@@ -47,6 +46,7 @@ from onceflow.operate.savepoint.manifest import (
     SavedOutput,
     SavedTable,
 )
+from onceflow.operate.savepoint.settled_letters import read_settled_letters
 from onceflow.operate.savepoint.sink_delivery import wait_for_sinks
 from onceflow.operate.savepoint.sources import (
     SavepointSources,
@@ -59,7 +59,6 @@ from onceflow.operate.savepoint.sources import (
 )
 from onceflow.operate.state.changelog_rows import ChangelogRowAccessor
 from onceflow.operate.state.scratch_store import RowBatch, ScratchStore
-from onceflow.operate.upgrade_version_history import read_version_family
 
 _STARTS_MAX: Final = 3
 """How often the command starts, if the application's topics change while it reads them."""
@@ -131,8 +130,7 @@ async def _try_create(
     await wait_for_sinks(runtime, inputs, cut.ends, options.timeout_s, report)
     marks = {str(e.topic): e.finished.changelog_topic_name for e in list_key_orders(runtime.app)}
     saver = _StateSaver(writer, follower, cut, marks, report)
-    # With those of former versions, a restore can tell which dead letters became obsolete later.
-    obsolete = (await read_version_family(runtime)).inherited_metadata.select(OBSOLETE_DEAD_LETTERS)
+    obsolete = await read_settled_letters(runtime, inputs, cut)
     return Manifest(
         app_id=runtime.app.conf.id,
         cluster_id=await runtime.clients.admin.fetch_cluster_id(),

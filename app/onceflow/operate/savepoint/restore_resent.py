@@ -23,6 +23,7 @@ from onceflow.engine.context.worker_context import dead_letter_topic_name
 from onceflow.engine.failures.dead_letters import is_for_other_app
 from onceflow.engine.intake.misrouted_records import compute_correct_partition
 from onceflow.engine.metadata import kinds
+from onceflow.engine.metadata.cross_version_dead_letters import ObsoleteDeadLetters
 from onceflow.engine.metadata.records import MetadataRecord
 from onceflow.engine.metadata.values import DeadLetterLocation
 from onceflow.engine.runtime.topology_description import may_be_internal_topic
@@ -245,10 +246,12 @@ async def _withdraw_receipts(
 ) -> None:
     """Let earlier dead letters be replayed again if the restore skips their copies."""
     skipped = {partition for partition, at in plan.inputs.items() if at.source is OffsetSource.END}
+    settled = ObsoleteDeadLetters(plan.savepoint.manifest.metadata)
     places = [
         DeadLetterId(*each.place)
         for each in await read_agent_failures(runtime, family, plan.app_id)
         if each.was_replayed and each.source in skipped and _failed_before_cut(plan, each)
+        if each not in settled
     ]
     if not places:
         return
