@@ -45,6 +45,7 @@ def test_a_sample_of_sequences_is_exact(is_careless):
         pytest.param(12301228, id="a reset keeps an offset in the backlog of a rescale"),
         pytest.param(12301736, id="a savepoint needs the dead letters of a deleted version"),
         pytest.param(12401328, id="a savepoint includes a replay that another restore has undone"),
+        pytest.param(12403053, id="only revived dead letters repeat rows after a restore"),
     ],
 )
 def test_sequences_that_once_failed_are_exact(seed):

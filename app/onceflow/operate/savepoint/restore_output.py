@@ -73,7 +73,7 @@ def _iter_reprocessed_topics(search: RecordSearch, plan: RestorePlan) -> Iterato
             is_repeated = end > ((at.saved.offset if at.appended_count else at.saved.end) or 0)
         else:
             is_repeated = at.appended_count > 0
-        if is_repeated:
+        if is_repeated or plan.revives_dead_letters:
             yield partition.topic
 
 

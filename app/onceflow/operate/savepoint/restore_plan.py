@@ -93,6 +93,7 @@ class RestorePlan:
             that it has gained since the cut, if that is known.
         repeated_nodes: The nodes of the topology that get records again.
         later_failures: Where the dead letters from after the cut begin, for former versions.
+        revives_dead_letters: Whether dead letters stop being obsolete, which undoes their effects.
         withdrawn_receipts: The tombstones that let dead letters be replayed again.
         original: The present metadata of the saved application, if the restore is beside it.
         state: The application before the restore. Missing partitions appear as empty ones.
@@ -118,6 +119,7 @@ class RestorePlan:
     repeated_sinks: list[SinkNode] = field(default_factory=list[SinkNode])
     superseded: list[SupersededRange] = field(default_factory=list[SupersededRange])
     later_failures: dict[Partition, int] = field(default_factory=dict[Partition, int])
+    revives_dead_letters: bool = False
     withdrawn_receipts: list[OutgoingRecord] = field(default_factory=list[OutgoingRecord])
     original: MetadataRecords = NO_METADATA
     state: StoppedAppState = field(init=False)

@@ -79,7 +79,9 @@ async def plan_resent_records(
     plan.reset, replayed = await add_version_effects_to_reset_plan(
         runtime, plan.reset, plan.state, is_reprocessed
     )
-    plan.reset = replace(plan.reset, notes=[*_iter_revived_ranges(plan, family), *plan.reset.notes])
+    revived = [*_iter_revived_ranges(plan, family)]
+    plan.revives_dead_letters = None in dict(revived).values()
+    plan.reset = replace(plan.reset, notes=[*revived, *plan.reset.notes])
     if count := plan.reset.obsolete_letters:
         plan.warnings.append(
             f"{pluralize(count, 'dead-letter record')} can no longer be replayed after the "
