@@ -242,6 +242,11 @@ def _is_one_deployment(one: Kind, other: Kind) -> bool:
             return False
         if is_rescale and second.before.get("state") in ("timers", "join", "session"):
             return False
+        is_reshaped = {"closing", "size_s", "step_s"} & second.after.keys()
+        if first is KINDS["event time changed"] and (
+            is_reshaped or second is KINDS["window type changed"]
+        ):
+            return False
         if (first, second) in (
             (KINDS["table removed"], KINDS["table added"]),
             (KINDS["table renamed"], KINDS["kind of table changed"]),

@@ -366,6 +366,7 @@ def _iter_upgrade_steps(changes: Sequence[Change], situation: Situation) -> Iter
         yield _build_edit_step(text, situation.upgrade)
     if situation.former_time_topics:
         yield Step(Action.EDIT_CODE, describe_topics_in_former_time(situation.former_time_topics))
+    yield from _iter_retiming_steps(changes, situation)
     start = situation.build_command("worker")
     replaced = sorted({each.subject for each in changes if each.kind in _REPLACEMENTS})
     for sink in replaced:
@@ -389,6 +390,19 @@ def _iter_upgrade_steps(changes: Sequence[Change], situation: Situation) -> Iter
         situation.build_command("upgrade finish", "--execute"),
         is_optional=True,
     )
+
+
+def _iter_retiming_steps(changes: Sequence[Change], situation: Situation) -> Iterator[Step]:
+    """A cutover compares the open windows of a table that has another event time."""
+    pending = [each for each in changes if not each.is_accepted(situation.ignored)]
+    retimed = {each.subject for each in pending if each.kind is ChangeKind.EVENT_TIME_CHANGED}
+    reshaping = ChangeKind.RETENTION_CHANGED, ChangeKind.DEFINITION_CHANGED
+    for name in sorted(retimed & {each.subject for each in changes if each.kind in reshaping}):
+        yield Step(
+            Action.EDIT_CODE,
+            f"If {name} emits windows or unmatched records, change only its event time now, and "
+            "deploy its other changes afterwards. Its open windows must be equal in both versions.",
+        )
 
 
 def _build_edit_step(purpose: str, arguments: Mapping[str, object]) -> Step:

@@ -208,6 +208,11 @@ def _iter_unknown_of_changes(
 ) -> Iterator[str]:
     if {ChangeKind.TOPIC_ADDED, ChangeKind.INPUT_REMOVED} <= kinds_found and review.new.tables:
         yield "Whether a topic that replaces an input is keyed and partitioned like that input."
+    if ChangeKind.EVENT_TIME_CHANGED in kinds_found:
+        yield (
+            "Whether the new event time leaves the same records in the open windows. If not, the "
+            "cutover asks you to stop the producers until these windows have closed."
+        )
     if ChangeKind.PARTITIONS_ADDED in kinds_found:
         yield (
             "Whether the rescale is possible, or needs --record-key. Run its command without "

@@ -230,6 +230,16 @@ def test_a_table_that_is_renamed_and_redefined_is_rebuilt(name):
     assert (change.kind, change.is_plain_rename) == ("table_renamed", False)
 
 
+@pytest.mark.parametrize("other", ["cards", "loans"])
+def test_the_plan_separates_another_event_time_from_other_windows_of_its_table(other):
+    changes = [
+        Change(ChangeKind.EVENT_TIME_CHANGED, "cards", "another time"),
+        Change(ChangeKind.RETENTION_CHANGED, other, "another grace"),
+    ]
+    [first, *_] = plan_deployment(changes, Situation("shop:app"), ()).steps
+    assert ("change only its event time" in first.description) == (other == "cards")
+
+
 @pytest.mark.parametrize("declare", [counters, joins])
 def test_a_renamed_table_does_not_get_the_state_of_a_removed_twin(declare):
     changes = compare(partial(declare, {"a": "s", "b": "t"}), partial(declare, {"b": "u"}))
