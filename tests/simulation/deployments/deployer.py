@@ -80,8 +80,13 @@ class Operator:
     def _start_producers(self, _step: dict) -> None:
         self._site.is_producing = True
 
-    def _stop_workers(self, _step: dict) -> None:
-        self._stop(self._list_old_machines())
+    def _stop_workers(self, step: dict) -> None:
+        workers = self._list_old_machines()
+        if "one at a time and 10 s apart" in step.get("description", ""):
+            for each in workers[:-1]:
+                self._stop([each])
+                self._simulation.sleep(10)
+        self._stop(workers)
 
     def _start_workers(self, step: dict) -> None:
         if step["code"] == "running":

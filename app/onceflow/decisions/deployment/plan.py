@@ -297,7 +297,7 @@ def _iter_restart_steps(
         yield Step(Action.RESTART_WORKERS, text, start)
     else:
         if situation.is_running or situation.has_failed:
-            yield _STOP_WORKERS
+            yield _build_stop_step(changes)
         yield from _iter_alter_steps(changes, _ALTERATIONS)
         yield Step(Action.START_WORKERS, "Start the workers with the new code.", start)
     for each in changes:
@@ -318,6 +318,17 @@ _STOP_WORKERS = Step(
 )
 
 
+def _build_stop_step(changes: Sequence[Change]) -> Step:
+    """In a rebalance, a worker releases its partitions before its sinks have committed."""
+    if all(each.kind is not ChangeKind.TWO_PHASE_SINK_REMOVED for each in changes):
+        return _STOP_WORKERS
+    text = (
+        "Stop all workers of the running version with SIGTERM, one at a time and 10 s apart, so "
+        "that no rebalance interrupts a last commit in the removed sink."
+    )
+    return replace(_STOP_WORKERS, description=text)
+
+
 def _iter_drain_steps(changes: Sequence[Change], situation: Situation) -> Iterator[Step]:
     start, drained = situation.build_command("worker"), ("lag", "--require-drained")
     yield Step(Action.STOP_PRODUCERS, "Stop the producers of the input topics.")
@@ -327,7 +338,7 @@ def _iter_drain_steps(changes: Sequence[Change], situation: Situation) -> Iterat
         situation.build_command(*drained),
         Code.RUNNING,
     )
-    yield _STOP_WORKERS
+    yield _build_stop_step(changes)
     yield Step(
         Action.RUN,
         "Make sure that no window or timer has emitted more since. If one has, start the old "
