@@ -59,13 +59,20 @@ class Installation:
                 return any(each["format"] for each in ledger.payments)
             return any(ledger.payments[each]["format"] for each in ledger.find_unbooked())
 
+        def has_dead_letters() -> bool:
+            newest = max(each["format"] for each in ledger.payments)
+            lacks_fix = (
+                design.has_rebuilds and self.other and self.other.code.newest_format < newest
+            )
+            return bool(lacks_fix or ledger.find_dead_lettered())
+
         def has_outage() -> bool:
             return self.surroundings.may_report_outage
 
         causes = {
             **dict.fromkeys(_OF_DEAD_LETTERS, has_bad_payments),
             **dict.fromkeys(("OnceflowStandsStill", "participant_unavailable"), has_outage),
-            "OnceflowDeadLettersWaiting": ledger.find_dead_lettered,
+            "OnceflowDeadLettersWaiting": has_dead_letters,
             "record_failed": lambda: has_bad_payments() or has_outage(),
         }
         coordinator = MemoryCoordinator(simulation.scheduler, patch)
