@@ -82,7 +82,13 @@ KEPT_RATES = {"new": 0.8, "skewed": 0.8, "even": 0.5}
 ORDERS_WORKLOADS = (*STAGES, *MODEL_STAGES, "whole")
 ORDERS_PAIRS = (
     *(("onceflow", peer) for peer in ("baseline", "handwritten", "streams", "bare", "quix")),
+    ("onceflow", "arrival"),
+    ("arrival", "streams"),
     *(("batch", peer) for peer in ("onceflow", "former_batch", "handwritten", "streams")),
+)
+LIVE_PAIRS = (
+    *(("onceflow", peer) for peer in ("baseline", "arrival", "streams")),
+    *(("arrival", peer) for peer in ("baseline", "streams")),
 )
 
 GOALS = (
@@ -90,8 +96,16 @@ GOALS = (
     Goal("orders-whole-onceflow", "per_cpu_s", 2, "orders-whole-streams"),
     Goal("orders-whole-onceflow", "per_cpu_s", 0.5, "orders-whole-handwritten"),
     Goal("orders-whole-batch", "per_cpu_s", 4, "orders-whole-streams"),
-    Goal("live-busy-onceflow", "cores", 1, "live-busy-streams", at_most=True),
-    Goal("live-wide-onceflow", "cores", 1, "live-wide-streams", at_most=True),
+    Goal("orders-whole-onceflow", "per_cpu_s", 0.9, "orders-whole-arrival"),
+    *(
+        Goal(f"live-{shape}-{engine}", measure, bound, f"live-{shape}-{peer}", at_most=True)
+        for shape in ("busy", "wide")
+        for engine, measure, bound, peer in (
+            ("arrival", "cores", 1, "streams"),
+            ("onceflow", "cores", 1.1, "arrival"),
+            ("onceflow", "p50_ms", 1.25, "arrival"),
+        )
+    ),
     Goal("live-wide-onceflow", "idle_cores", 1, "live-wide-streams", at_most=True),
     Goal("batch-1k", "per_cpu_s", 400_000),
     Goal("batch-1k", "per_wall_s", 350_000),
@@ -295,8 +309,8 @@ def _live_tables(found, lines):
     if costs:
         yield _columns([("solo", *BROKER_COSTS.values()), *costs])
     ratios = []
-    for name, engine in product(found, ("baseline", "streams")):
-        peer = f"{name.removesuffix('onceflow')}{engine}"
+    for name, (engine, peer_engine) in product(found, LIVE_PAIRS):
+        peer = f"{name.removesuffix(engine)}{peer_engine}"
         if cores := round_ratios(lines, name, peer, "cores"):
             latencies = round_ratios(lines, name, peer, "p50_ms")
             cells = (f"{statistics.median(e):.2f}" if e else "-" for e in (cores, latencies))

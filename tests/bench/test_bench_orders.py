@@ -97,7 +97,7 @@ def names(only, **size):
 
 
 def test_a_stage_or_an_engine_can_be_selected():
-    engines = ("onceflow", "batch", "handwritten", "streams", "quix")
+    engines = ("onceflow", "arrival", "batch", "handwritten", "streams", "quix")
     assert names("orders-paid") == [f"paid-{each}" for each in engines]
     baselines = names("orders-*-baseline", baseline=Baseline("old"))
     assert baselines == [f"{each}-baseline" for each in (*STAGES, *workload.MODEL_STAGES, "whole")]
@@ -106,7 +106,8 @@ def test_a_stage_or_an_engine_can_be_selected():
 def test_contestants_can_be_left_out():
     options = parse(["--only", "orders-paid", "--without", "*-quix,*-streams,*-handwritten"])
     turns = choose_turns(Bench("", CACHE, Size(1, 1, 1.0), print).turns(), options)
-    assert [name for name, *_ in turns] == ["orders-paid-onceflow", "orders-paid-batch"]
+    engines = ("onceflow", "arrival", "batch")
+    assert [name for name, *_ in turns] == [f"orders-paid-{each}" for each in engines]
 
 
 def test_growth_runs_only_when_selected_by_name():

@@ -24,6 +24,7 @@ from bench.places import PEERS, TESTS, NotRun
 from bench.process import ContestantProcess
 
 GROWTH = "orders-growth-"
+ARRIVAL_TITLE = 'ours, order="arrival"'
 WORKLOADS = {stage: (stage,) for stage in STAGES + MODEL_STAGES} | {"whole": STAGES}
 FAST_WORKLOADS = ("totals", "sales")
 """They are measured on twice as many portions, because one takes only about a second."""
@@ -86,6 +87,11 @@ def onceflow_command(module: str = "orders") -> Command:
     return lambda *_: [str(program), "worker", f"bench.apps.{module}:app"]
 
 
+def arrival_command(prepared: Any, job: Job) -> list[str]:
+    """Return the command of a worker whose agents all have ``order="arrival"``."""
+    return ["env", "ONCEFLOW_ORDER=arrival", *onceflow_command()(prepared, job)]
+
+
 def _handwritten_command(*_: object) -> list[str]:
     return [sys.executable, str(PEERS / "handwritten_orders_program.py")]
 
@@ -118,6 +124,7 @@ def comparison(plan: Plan, baseline: Baseline | None) -> list[Entrant]:
         if workload in MODEL_STAGES:
             continue
         entrants += [
+            entrant(f"{name}-arrival", ARRIVAL_TITLE, arrival_command),
             entrant(f"{name}-batch", "ours, batch API", onceflow_command("orders_batch")),
             entrant(f"{name}-handwritten", "hand-written loop", _handwritten_command),
         ]
