@@ -14,6 +14,7 @@ import os
 import platform
 import sys
 import tempfile
+from contextlib import ExitStack
 from dataclasses import replace
 from fnmatch import fnmatchcase
 from pathlib import Path
@@ -35,6 +36,8 @@ from bench.contestants import (  # noqa: E402
     ROUND_TRIP,
     UNMEASURED,
 )
+from bench.features import report as feature_report  # noqa: E402
+from bench.features import rounds as features  # noqa: E402
 from bench.nexmark import PREFIX  # noqa: E402
 from bench.orders import live  # noqa: E402
 from bench.orders import turns as orders  # noqa: E402
@@ -61,6 +64,8 @@ QUICK = Size(
     live_plan=live.LivePlan(warm_up_s=9, round_s=4, rest_s=4, idle_round_s=2, solo_round_s=2),
 )
 ROUNDS, SIDE_BY_SIDE_ROUNDS = 5, 3
+FEATURE_ROUNDS = 3
+QUICK_FEATURE_SCALE = 0.2
 LIVE_PHASES = ("warm_up_s", "round_s", "idle_round_s", "solo_round_s")
 LIVE_CHANGES = ("orders_per_s", "partitions", "commit_ms", "round_trip_ms")
 
@@ -88,10 +93,15 @@ def parse(arguments):
         type=float,
         help=f"for a level rate of Kafka Streams in orders; {FULL.orders_plan.warm_up_limit_s:g}",
     )
+    parser.add_argument(
+        "--feature-scale",
+        type=float,
+        help=f"the factor for the sizes of features; 1, or {QUICK_FEATURE_SCALE} with --quick",
+    )
     add_live_options(parser)
     other = parser.add_mutually_exclusive_group()
     other.add_argument(
-        "--against", metavar="COMMIT", help="which also runs orders, live and latency"
+        "--against", metavar="COMMIT", help="which also runs orders, live, latency and features"
     )
     other.add_argument(
         "--baseline", type=Path, metavar="PYTHON", help="of another checkout, which does the same"
@@ -104,7 +114,8 @@ def parse(arguments):
     parser.add_argument(
         "--rounds",
         type=int,
-        help=f"{ROUNDS}; {SIDE_BY_SIDE_ROUNDS} with --side-by-side, or 1 for iceberg and savepoint",
+        help=f"{ROUNDS}; {SIDE_BY_SIDE_ROUNDS} with --side-by-side, {FEATURE_ROUNDS} for features, "
+        "or 1 for iceberg and savepoint",
     )
     parser.add_argument(
         "--only", default="", help="names or their first words, comma separated; * matches any text"
@@ -243,6 +254,29 @@ def say(text):
     print(text, flush=True)
 
 
+def list_turns(size):
+    """Return every name with its title, as turns that cannot be taken."""
+    turns = [(name, title, None) for name, title, _ in Bench("", CACHE, size, say).turns()]
+    return turns + [(name, title, None) for name, title in features.list_titles().items()]
+
+
+def feature_bench_of(options, names, size):
+    """Return the benchmark of the features among the names."""
+    scale = options.feature_scale or (QUICK_FEATURE_SCALE if options.quick else 1)
+    rounds = options.rounds or (1 if options.quick else FEATURE_ROUNDS)
+    return features.FeatureBench(names, rounds, scale, size.baseline)
+
+
+def summarize(lines, turns, size, write):
+    """Write the medians and the verdicts of the contestants, and return their table."""
+    found, goals = medians(lines, MEASURES), goals_with(size.more_rows)
+    is_of_state = all(name.startswith("state-") for name, _, _ in turns)
+    full = size.changes >= FULL.changes if is_of_state else size.events >= FULL.events
+    full = full and size.entries >= FULL.entries
+    write({"name": "medians", "medians": found, "goals": verdicts(found, goals, lines, full=full)})
+    return render(lines, [(name, title) for name, title, _ in turns], goals, full=full)
+
+
 def main(arguments):
     """Run the benchmarks; returns the exit code."""
     options = parse(arguments)
@@ -250,35 +284,42 @@ def main(arguments):
     size = size_of(options)
     output = options.output or CACHE / "results.jsonl"
     if options.list:
-        for name, title, _ in Bench("", CACHE, size, say).turns():
-            say(f"{name:26} {title}")
+        for name, title, _ in list_turns(size):
+            say(f"{name:34} {title}")
         return 0
-    with (
-        tempfile.TemporaryDirectory(dir=CACHE, prefix="run-") as root,
-        output.open("ab") as file,
-        LocalKafka(heap_mb=HEAP_MB, progress=say) as kafka,
-    ):
-        bench = Bench(kafka.bootstrap, Path(root), size, say, kafka.pid() if kafka.owned else None)
-        turns = choose_turns(bench.turns(), options)
-        lines = []
+    names = {name for name, _, _ in choose_turns(list_turns(size), options)}
+    feature_bench = feature_bench_of(options, names, size)
+    has_contestants = not names <= features.list_titles().keys()
+    lines = []
+    with output.open("ab") as file, ExitStack() as stack:
 
         def write(line):
             file.write(orjson.dumps(line) + b"\n")
             file.flush()
 
+        def record(new_lines):
+            for line in new_lines:
+                write(line)
+                say(orjson.dumps(line).decode())
+                yield line
+
         write(machine())
-        for line in run_rounds(bench, turns, options):
-            lines.append(line)
-            write(line)
-            say(orjson.dumps(line).decode())
-        found, goals = medians(lines, MEASURES), goals_with(size.more_rows)
-        is_of_state = all(name.startswith("state-") for name, _, _ in turns)
-        full = size.changes >= FULL.changes if is_of_state else size.events >= FULL.events
-        full = full and size.entries >= FULL.entries
-        reached = verdicts(found, goals, lines, full=full)
-        write({"name": "medians", "medians": found, "goals": reached})
-    say("\n" + render(lines, [(name, title) for name, title, _ in turns], goals, full=full))
+        feature_lines = list(record(feature_bench.run_in_driver()))
+        if has_contestants or feature_bench.command_names:
+            root = stack.enter_context(tempfile.TemporaryDirectory(dir=CACHE, prefix="run-"))
+            kafka = stack.enter_context(LocalKafka(heap_mb=HEAP_MB, progress=say))
+            feature_lines += record(feature_bench.run_commands(kafka.bootstrap))
+        tables = [feature_report.render(feature_lines)] if feature_lines else []
+        if has_contestants:
+            broker_pid = kafka.pid() if kafka.owned else None
+            bench = Bench(kafka.bootstrap, Path(root), size, say, broker_pid)
+            turns = [turn for turn in bench.turns() if turn[0] in names]
+            lines += record(run_rounds(bench, turns, options))
+            tables.append(summarize(lines, turns, size, write))
+    for table in tables:
+        say(f"\n{table}")
     say(f"\nJSON lines: {output}; load average over the last minute: {os.getloadavg()[0]:.1f}")
+    lines += [line for line in feature_lines if not line["is_baseline"]]
     return 0 if all(line.get("verified") or "not_run" in line for line in lines) else 1
 
 

@@ -31,15 +31,15 @@ class Baseline:
 
     def adapt(self, command: Command) -> Command:
         """Return a command of the current virtual environment, changed to run this version."""
+        return lambda prepared, job: self.adapt_line(command(prepared, job))
 
-        def adapted(prepared: Any, job: Job) -> list[str]:
-            program, *arguments = command(prepared, job)
-            python = self.python.absolute()
-            own = python if program == sys.executable else python.with_name(Path(program).name)
-            paths = os.pathsep.join(map(str, (*self.sources, TESTS)))
-            return ["env", f"PYTHONPATH={paths}", str(own), *arguments]
-
-        return adapted
+    def adapt_line(self, line: list[str]) -> list[str]:
+        """Do the same for a command line."""
+        program, *arguments = line
+        python = self.python.absolute()
+        own = python if program == sys.executable else python.with_name(Path(program).name)
+        paths = os.pathsep.join(map(str, (*self.sources, TESTS)))
+        return ["env", f"PYTHONPATH={paths}", str(own), *arguments]
 
 
 def unpack_commit(revision: str, cache: Path = CACHE) -> Baseline:
