@@ -71,7 +71,7 @@ COMMANDS = (
     Command(
         "try",
         "try shop:app valid.jsonl --key customer -o json",
-        lambda output, size: f'"c{size - 1}"' in output,
+        lambda output, _: '"key":"c1","window":null,"value":1}' in output,
     ),
     Command(
         "topic_send",
