@@ -63,6 +63,7 @@ CAPACITIES = {
     "decisions.commit.sink_commit_history.CHECKPOINTS_MAX": (4, 6),
     "decisions.event_time.session_windows.ENTRIES_MAX": (2, 3),
     "decisions.event_time.versioned_values.ENTRIES_MAX": (2, 3),
+    "engine.ordering.merge_heads._ASKED_INPUTS_MAX": (1,),
     "engine.stores.equal_key_lookup._KEYS_SURVEYED": (2, 3),
     "engine.stores.window_expiry._LOOKAHEAD_MS": (1, 10_000_000),
     # The memory budget is a setting with a minimum, so entries count as huge instead.

@@ -13,7 +13,6 @@ from collections.abc import Collection, Hashable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from enum import StrEnum
 from functools import cached_property
-from itertools import combinations
 from typing import NamedTuple
 
 from onceflow.decisions.dataflow import (
@@ -225,8 +224,9 @@ class OrderPlan:
 
     @cached_property
     def peers(self) -> Mapping[str, set[str]]:
-        """Maps each merged topic to all topics of its merge."""
-        return {topic: {each.topic for each in inputs} for topic, inputs in self.merges.items()}
+        """Maps each merged topic to all topics of its merge. These topics share the set."""
+        topics = {inputs: {each.topic for each in inputs} for inputs in {*self.merges.values()}}
+        return {topic: topics[inputs] for topic, inputs in self.merges.items()}
 
     @cached_property
     def merged_topics(self) -> frozenset[str]:
@@ -356,15 +356,14 @@ class OrderPlan:
 
     def _map_peers_except_through(self, pivots: set[str]) -> dict[str, set[str]]:
         """Return `peers` without the pairs that are only merged with the same one of ``pivots``."""
-        links = defaultdict[str, set[str]](set)
+        linked: dict[str, set[str]] = {}
         for group in self._groups:
-            for first, second in combinations({each.topic for each in group} - pivots, 2):
-                links[first].add(second)
-                links[second].add(first)
+            if topics := {each.topic for each in group} - pivots:
+                merged_with = self.peers[next(iter(topics))] & pivots
+                topics = topics.union(merged_with, *[linked.get(each, ()) for each in topics])
+                linked |= dict.fromkeys(topics - pivots, topics)
         return {
-            topic: peers
-            if topic in pivots
-            else find_transitive_closure({topic}, links) | (peers & pivots)
+            topic: peers if topic in pivots else linked.get(topic) or {topic} | (peers & pivots)
             for topic, peers in self.peers.items()
         }
 

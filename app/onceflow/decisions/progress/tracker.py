@@ -129,6 +129,11 @@ class PartitionProgress:
         """Return how far the consumer has read if no queued record follows, or ``position``."""
         return position if self.reached > position else max(position, self.fetched_to)
 
+    def find_drained_s(self, position: int) -> float:
+        """Return the time of the last poll that found no committed record from ``position`` on."""
+        bounds = self.bounds[Scope.COMMITTED].get_bounds(self.skip_markers(position))
+        return bounds[0].poll.at_s if bounds else -math.inf
+
     def find_frontier(self, scope: Scope, offset: int, since_s: float) -> bytes:
         """Return a lower bound for the keys from ``offset`` on, among the input at ``since_s``."""
         return find_highest_key(self.bounds[scope].get_bounds(offset), since_s)

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import takewhile
@@ -308,7 +308,7 @@ class SubscriptionCursor:
         takes_turns = self.gate.has_merges or self.gate.pacer.paces or self.turns
         if only is None and not closed and not self.paused and not takes_turns:
             return self.batches.pop_first()
-        for batch in self.batches.iter_heads():
+        for batch in self._iter_candidates():
             if batch.partition in self.paused and not self._must_read_before_commit(batch):
                 continue
             is_open = only is None or batch.partition in only
@@ -319,6 +319,18 @@ class SubscriptionCursor:
             if (not closed or self._must_read_before_commit(batch)) and self._try_turn(batch):
                 return self.batches.pop_head(batch.partition)
         return None
+
+    def _iter_candidates(self) -> Iterator[InFlightBatch]:
+        """Yield the first batch of each partition, except where a merge rules that one out."""
+        decided: dict[int, Collection[Partition]] = {}
+        for batch in self.batches.iter_heads():
+            if batch.partition in decided.get(batch.number, ()):
+                continue
+            yield batch
+            if (merge := self.find_merge(batch.partition)) and (choice := merge.find_choice()):
+                candidates, decided[batch.number] = choice
+                heads = map(self.batches.get_head, candidates)
+                yield from (each for each in heads if each is not None and each is not batch)
 
     def find_merge(self, partition: Partition) -> MergeParticipant | None:
         """Return this subscription's place in the merge of ``partition``, if that is merged."""
@@ -420,7 +432,8 @@ class SubscriptionCursor:
 
     def finish_batch(self, batch: InFlightBatch) -> None:
         """Mark a batch as read: each of its records was delivered or is buffered by ``take()``."""
-        self.batch = None
+        if self.batch is batch:
+            self.batch = None
         done = self.done.get(batch.partition, MIN_OFFSET)
         self.done[batch.partition] = max(done, batch.next_offset)  # more, if it was given back
         self._release_batch(batch)
@@ -430,6 +443,20 @@ class SubscriptionCursor:
         self.index = index
         if index == len(batch.run.offsets):
             self.finish_batch(batch)
+
+    def pass_over(self, batch: InFlightBatch, index: int) -> None:
+        """Mark a partition's next record as read, on behalf of a reader that does not select it."""
+        is_current = self.batch is batch
+        if index + 1 < len(batch.run.offsets):
+            if is_current:
+                self.index = index + 1
+            else:
+                self.begun[batch] = index + 1
+            return
+        if not is_current:
+            self.begun.pop(self.batches.pop_head(batch.partition), None)
+        self.finish_batch(batch)
+        self.waiters.wake_all()  # It may have run out of records, which only the reader reports.
 
     def drop_batch(self, batch: InFlightBatch) -> None:
         """Stop reading a batch, because its transaction was aborted or its partition was lost."""

@@ -24,6 +24,7 @@ class GateHooks:
     Attributes:
         get_cursors: Returns the subscriptions that read a partition.
         find_merge_reader: Returns a subscription's place in the merge of a partition, if any.
+        has_punctuator: Returns whether callbacks may have to run before any record.
         on_batch_finished: All readers of a batch have read it.
         on_reader_idle: The reader of a subscription has run out of records.
         on_misrouted: A reader has reached a record that belongs in another partition.
@@ -38,6 +39,7 @@ class GateHooks:
 
     get_cursors: Callable[[Partition], Sequence[Any]]
     find_merge_reader: Callable[[Any, Partition], MergeParticipant | None]
+    has_punctuator: Callable[[], bool]
     on_batch_finished: Callable[[InFlightBatch], None]
     on_reader_idle: Callable[[Any], None]
     on_misrouted: Callable[[InFlightBatch], None]
@@ -56,6 +58,7 @@ def _ignore(*_: object) -> None:
 NO_HOOKS: Final = GateHooks(
     get_cursors=lambda _: (),
     find_merge_reader=_ignore,
+    has_punctuator=bool,
     on_batch_finished=_ignore,
     on_reader_idle=_ignore,
     on_misrouted=_ignore,

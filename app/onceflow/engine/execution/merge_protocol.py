@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Collection, Iterable
 from typing import TYPE_CHECKING, Protocol
 
 if TYPE_CHECKING:
     from onceflow.engine.execution.stream_reader import InFlightBatch
+    from onceflow.ids import Partition
 
 
 class MergeParticipant(Protocol):
@@ -25,5 +26,7 @@ class MergeParticipant(Protocol):
     def wait(self, batch: InFlightBatch, index: int) -> Awaitable[None] | None: ...
 
     def give_way(self, batch: InFlightBatch) -> Awaitable[None]: ...
+
+    def find_choice(self) -> tuple[Iterable[Partition], Collection[Partition]] | None: ...
 
     def on_batch_left(self) -> None: ...

@@ -1,8 +1,8 @@
 """Selects the records of a topic by key or header, for ``app.topic("events", select=...)``.
 
 A selection belongs to a declaration of a topic, like its types. The intake still delivers every
-record to every subscription, so offsets, commits and merges do not know about selections. A reader
-passes over an unselected record where it would otherwise decode it.
+record to every subscription, so offsets and commits do not know about selections. A reader passes
+over an unselected record where it would otherwise decode it; see also `ordering.reader_rotation`.
 """
 
 from __future__ import annotations
@@ -55,6 +55,15 @@ def _make_strict(raw: bytes | None) -> bytes | None:
     return None if raw is None else _StrictBytes(raw)
 
 
+def read_selector_arguments(
+    records: RecordRun | RecordBatch, index: int
+) -> tuple[bytes | None, dict[str, bytes | None]]:
+    """Return the key and the headers of a record, as ``select=`` functions get them."""
+    pairs = records.headers[index] if records.headers else None
+    headers = {name: _make_strict(value) for name, value in pairs or ()}
+    return _make_strict(records.keys[index]), headers
+
+
 @dataclass(frozen=True, slots=True)
 class RecordSelection:
     """The ``select=`` function of a topic. It may be called several times for a record."""
@@ -77,10 +86,9 @@ class RecordSelection:
         Raises:
             SelectionError: The function has failed. The error policy then applies to the record.
         """
-        pairs = records.headers[index] if records.headers else None
-        headers = {name: _make_strict(value) for name, value in pairs or ()}
+        key, headers = read_selector_arguments(records, index)
         try:
-            return bool(self.function(_make_strict(records.keys[index]), headers))
+            return bool(self.function(key, headers))
         except Exception as error:
             raise SelectionError(
                 f"the select= function of {records.topic} raised {repr_error(error)}. The "
@@ -89,9 +97,14 @@ class RecordSelection:
 
     def excludes(self, records: RecordRun | RecordBatch, index: int) -> bool:
         """Return whether readers pass over a record. They do not if the function fails on it."""
-        with suppress(SelectionError):
-            return not self.selects(records, index)
-        return False
+        return self.rejects(*read_selector_arguments(records, index))
+
+    def rejects(self, key: bytes | None, headers: dict[str, bytes | None]) -> bool:
+        """Return `excludes` for the result of `read_selector_arguments`, which stays unchanged."""
+        try:
+            return not self.function(key, headers.copy())
+        except Exception:  # noqa: BLE001 - the reader calls `selects`, which reports the error
+            return False
 
     def compute_mask(self, records: RecordRun | RecordBatch) -> list[bool]:
         """Return for each record whether it is selected. A failure of the function means no."""

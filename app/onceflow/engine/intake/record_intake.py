@@ -311,8 +311,7 @@ class RecordIntake(EpochListener):
         for partition in partitions:
             self.merged.loads.try_close(partition)
         self.sorted.on_polled(partitions)
-        for partition in partitions:
-            self.merged.on_progress(partition)
+        self.merged.on_progress(*partitions)
         self.deliver_waiting_records(DeliveryWaitReason.TABLES)
 
     def _ingest_records(self, at: InputPartition, run: RecordRun) -> None:
@@ -496,6 +495,7 @@ class RecordIntake(EpochListener):
                 ):
                     reader_lockstep.start_lockstep_slice(at, run)
             self._push_to_cursors(at, run, skipping)
+        self.merged.on_queue_changed(at.partition)
         if at.paused_at is not None and not (
             at.queue and self._compute_total_queue_usage() > 1 / 2
         ):
@@ -812,6 +812,7 @@ class RecordIntake(EpochListener):
     def _clear_queue(self, at: InputPartition) -> None:
         at.piece = None
         queue, at.queue = at.queue, deque()
+        self.merged.on_queue_changed(at.partition)
         for queued in queue:
             self.on_records_finished(queued.run)
 

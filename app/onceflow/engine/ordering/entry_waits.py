@@ -61,7 +61,7 @@ class EntryWaitPlanner:
         merged = self._merges.find_input(failure.partition)
         if merged is None or failure.count > 1 or self._policy.get_action_if_not_retried(failure):
             return
-        wait = merged.entry_waits.setdefault((failure.partition, failure.offset), EntryWait())
+        wait = self._merges.entry_waits.setdefault((failure.partition, failure.offset), EntryWait())
         wait.failures += 1
         options = self._policy.get_options(failure.agent)
         # An error that may be transient gets one retry in order, if the record can spare it.
@@ -142,8 +142,8 @@ def _find_limit_ms(merged: MergedInput, record: RecordEvent, wait: EntryWait) ->
     if (record_ms := merged.get_times(run)[record.index]) < 0:
         return math.inf
     topics = wait.find_awaited_topics()
-    suppliers = [peer for peer, _ in merged.peers if peer.partition.topic in topics]
-    others = [merged, *[peer for peer, _ in merged.peers if peer not in suppliers]]
+    suppliers = [peer for peer in merged.list_peers() if peer.partition.topic in topics]
+    others = [each for each in merged.group.inputs.values() if each not in suppliers]
     times_ms = (ms for e in others for each in e.list_unfinished_runs() for ms in e.get_times(each))
     next_ms = min((each for each in times_ms if each > record_ms), default=math.inf)
     missing = {*_guess_record_keys(each.key for each, _ in wait.suppliers)}

@@ -203,6 +203,10 @@ class InitialLoads:
         if not self._pending:
             return None
         plan = self.graph.order
-        topics = {*plan.peers.get(partition.topic, ()), *plan.waits.get(partition.topic, ())}
-        peers = [Partition(topic, partition.number) for topic in sorted(topics)]
+        peers = [
+            Partition(topic, partition.number)
+            for topic in sorted(self.graph.followed_topics)
+            if topic in plan.peers.get(partition.topic, ())
+            or topic in plan.waits.get(partition.topic, ())
+        ]
         return next(filter(self._is_awaited, peers), None)

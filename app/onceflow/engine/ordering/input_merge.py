@@ -2,8 +2,9 @@
 
 Batches reach the cursors as usual. Before each record, a reader compares its time with the *head*
 of every other input of the merge: the time of that input's next record. If a head is older, the
-reader gives way, and may work on another task meanwhile. Heads are derived from the cursors each
-time, so an abort, a retry or a rebalance leaves nothing to repair.
+reader gives way, and may work on another task meanwhile. Heads are derived from the cursors, so
+an abort, a retry or a rebalance leaves nothing to repair. `ordering.merge_heads` chooses whom to
+ask.
 
 Several merged agents on one partition get each record in the order of their declaration. Any other
 reader of the partition *trails* them. If it were ahead, a commit would force them to catch up.
@@ -19,11 +20,13 @@ from __future__ import annotations
 
 import math
 from bisect import bisect_left
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from onceflow.engine.execution.agent_handoff import AgentHandoff, Turn
+from onceflow.engine.ordering.merge_heads import MergeHeads, Rest, find_lowest_head
+from onceflow.engine.ordering.reader_rotation import list_indexes, pass_to_selecting_reader
 from onceflow.ids import MIN_OFFSET
 
 if TYPE_CHECKING:
@@ -43,30 +46,93 @@ UNKNOWN_HEAD_MS: Final = -10
 AT_ONCE_MS: Final = -1
 """The merge time of a record without a usable timestamp, or of a table's initial load."""
 
+_PAIR: Final = 2
+
+
+class MergeSource(Protocol):
+    """What merges need to know of the intake. `MergedInputs` documents the members."""
+
+    inputs: InputPartitions
+    entry_waits: EntryWaits
+
+    def get_times(self, run: RecordRun) -> list[int]: ...
+
+    def find_undelivered_ms(self, partition: Partition, arrived_s: float) -> float: ...
+
+    def find_undelivered_rest(self, partition: Partition) -> Rest | None: ...
+
+    def request_end(self, partition: Partition, since_s: float) -> bool: ...
+
+    def on_progress(self, *partitions: Partition) -> None: ...
+
+
+class PeerGroup:
+    """The inputs of a task with which some inputs are merged. A merge usually has one group.
+
+    Attributes:
+        tables: The inputs that tables follow.
+        turn_takers: For each subscription, its partitions that are merged with exactly this group.
+    """
+
+    def __init__(self, inputs: Sequence[MergedInput], followed: Collection[str]) -> None:
+        self.inputs = {each.partition: each for each in inputs}
+        self.heads = MergeHeads(inputs)
+        self.tables = [each for each in inputs if each.partition.topic in followed]
+        self.turn_takers: dict[SubscriptionCursor, set[Partition]] = {}
+
 
 @dataclass(slots=True, eq=False)
 class MergedInput:
     """One partition in a merge.
 
     Fields:
+        rank: At equal times, the input with the lower rank goes first.
         cursors: The subscriptions that take part, in the order in which they get each record.
-        get_times: Returns the times by which a run's records are merged.
-        find_undelivered_ms: Returns the head if the cursors have no record. The argument is the
-            arrival time of the record that asks; later records need not be waited for.
-        on_progress: Lets the other inputs check whether it is their turn.
-        peers: The other inputs, each with 1 if it goes first at equal times, or else 0.
-        readers: All subscriptions of all inputs of the merge.
+        readers: All subscriptions of the partition.
+        group: This input and its *peers*, whose heads it compares with its records.
+        groups: All groups that contain this input.
+        resting: The subscriptions that have given way, and ask again before they read on.
     """
 
     partition: Partition
+    rank: int
     cursors: Sequence[SubscriptionCursor]
-    get_times: Callable[[RecordRun], list[int]]
-    find_undelivered_ms: Callable[[float], float]
-    on_progress: Callable[[Partition], None]
-    inputs: InputPartitions
-    entry_waits: EntryWaits
-    peers: list[tuple[MergedInput, int]] = field(default_factory=list[Any])
-    readers: Sequence[SubscriptionCursor] = ()
+    readers: Sequence[SubscriptionCursor]
+    source: MergeSource
+    group: PeerGroup = field(init=False)
+    groups: list[PeerGroup] = field(default_factory=list[Any])
+    resting: set[SubscriptionCursor] = field(default_factory=set[Any])
+
+    def list_peers(self) -> list[MergedInput]:
+        return [each for each in self.group.inputs.values() if each is not self]
+
+    def get_times(self, run: RecordRun) -> list[int]:
+        """Return the times by which a run's records are merged."""
+        return run.merge_times or self.source.get_times(run)
+
+    def unsettle(self) -> None:
+        """Note that this input's head may change."""
+        for each in self.groups:
+            each.heads.unsettle(self)
+
+    def find_rest(self) -> Rest | None:
+        """Return this input's state, unless its head can change without a call of `unsettle`."""
+        for cursor in self.cursors:
+            is_here = cursor.batch is not None and cursor.batch.partition == self.partition
+            if (is_here and cursor not in self.resting) or (
+                cursor.collected and self._find_list(cursor)
+            ):
+                return None
+        if (found := self.find_next()) is None:
+            return self.source.find_undelivered_rest(self.partition)
+        _, batch, index = found
+        if batch is None:
+            return None
+        return Rest(is_drained=False, at=self.get_times(batch.run)[index])
+
+    def request_end(self, since_s: float) -> bool:
+        """Request a poll if this input's end at ``since_s`` is unknown. Return whether it is."""
+        return self.source.request_end(self.partition, since_s)
 
     def find_next(self) -> tuple[SubscriptionCursor, InFlightBatch | None, int] | None:
         """Return the cursor whose turn it is, with a batch and an index; no batch if it is busy."""
@@ -99,7 +165,7 @@ class MergedInput:
     def find_head_ms(self, arrived_s: float) -> float:
         """Return the time of this input's next record, for which the caller may have to wait."""
         if (found := self.find_next()) is None:
-            return self.find_undelivered_ms(arrived_s)
+            return self.source.find_undelivered_ms(self.partition, arrived_s)
         cursor, batch, index = found
         if cursor.collected:
             self.end_list(cursor)
@@ -107,50 +173,43 @@ class MergedInput:
 
     def find_limit(self, arrived_s: float) -> tuple[float, MergedInput]:
         """Return the time up to which this input may proceed, and the input that sets it."""
-        in_order = self._find_lowest_head(self.peers, arrived_s)
-        if not self.entry_waits or not (waits := self._find_entry_waits()):
+        in_order = self.group.heads.find_limit(self, arrived_s)
+        if not self.source.entry_waits or not (waits := self._find_entry_waits()):
             return in_order
         topics = set[str]().union(*[each.find_awaited_topics() for each in waits.values()])
         until_ms = max([each.until_ms for each in waits.values()])
+        peers = self.list_peers()
         # Inputs that wait for entries must not wait for each other.
-        suppliers = [e for e in self.peers if e[0].partition.topic in topics and e[0] not in waits]
-        if self in waits and self._can_wait_for([peer for peer, _ in suppliers]):
-            for peer, _ in suppliers:  # The retry comes after them, however slow they are.
+        suppliers = [each for each in peers if each.partition.topic in topics and each not in waits]
+        if self in waits and self._can_wait_for(suppliers):
+            for peer in suppliers:  # The retry comes after them, however slow they are.
                 if (ms := peer.find_head_ms(waits[self].failed_s)) <= until_ms and ms < math.inf:
                     return UNKNOWN_HEAD_MS, peer
         if self.partition.topic not in topics:
             return in_order
-        busy = [each for each in self.peers if (at := each[0].find_next()) and at[1] is None]
-        ahead = self._find_lowest_head(suppliers + busy, arrived_s)
+        busy = [each for each in peers if (at := each.find_next()) and at[1] is None]
+        ahead = find_lowest_head(self, suppliers + busy, arrived_s)
         return ahead if ahead[0] < until_ms else (max(until_ms, in_order[0]), in_order[1])
-
-    def _find_lowest_head(
-        self, peers: Iterable[tuple[MergedInput, int]], arrived_s: float
-    ) -> tuple[float, MergedInput]:
-        found = math.inf, self
-        for peer, precedence in peers:
-            if (limit_ms := peer.find_head_ms(arrived_s) - precedence) < found[0]:
-                found = limit_ms, peer
-        return found
 
     def _can_wait_for(self, suppliers: Iterable[MergedInput]) -> bool:
         """A supplier that fails may need this input, and none is read while a suspect is alone."""
-        is_failing = any(self.inputs[each.partition].retry is not None for each in suppliers)
+        is_failing = any(self.source.inputs[e.partition].retry is not None for e in suppliers)
         return not is_failing and self.cursors[0].gate.only is None
 
     def _find_entry_waits(self) -> dict[MergedInput, EntryWait]:
         """Return the inputs of the merge whose next record still lacks a table entry."""
-        found: dict[MergedInput, EntryWait] = {}
-        for each in (self, *[peer for peer, _ in self.peers]):
-            wait = self.entry_waits.get((each.partition, each.find_next_offset()))
-            if wait is not None and wait.find_awaited_topics():
-                found[each] = wait
-        return found
+        return {
+            each: wait
+            for (partition, offset), wait in self.source.entry_waits.items()
+            if (each := self.group.inputs.get(partition)) is not None
+            and each.find_next_offset() == offset
+            and wait.find_awaited_topics()
+        }
 
     def find_next_offset(self) -> int:
         """Return the next record's offset, or `MIN_OFFSET` if it is in flight or not fetched."""
         if (found := self.find_next()) is None:
-            queue = self.inputs[self.partition].queue
+            queue = self.source.inputs[self.partition].queue
             return queue[0].run.offsets[0] if queue else MIN_OFFSET
         _, batch, index = found
         return MIN_OFFSET if batch is None else batch.run.offsets[index]
@@ -158,12 +217,13 @@ class MergedInput:
     def list_unfinished_runs(self) -> list[RecordRun]:
         """Return the fetched runs whose times are known and that have records to be processed."""
         runs = [each.run for each in self.cursors[-1].iter_unfinished_batches(self.partition)]
-        return runs + [each.run for each in self.inputs[self.partition].queue if not each.lacking]
+        queue = self.source.inputs[self.partition].queue
+        return runs + [each.run for each in queue if not each.lacking]
 
     @property
     def is_overtaking(self) -> bool:
         """Whether this input may be going ahead of a failed record."""
-        return bool(self.entry_waits) and any(
+        return bool(self.source.entry_waits) and any(
             self.partition.topic in each.find_awaited_topics()
             for each in self._find_entry_waits().values()
         )
@@ -173,9 +233,23 @@ class MergedInput:
         limit_ms, times_ms = self.find_limit(run.arrived_s)[0], self.get_times(run)
         return next((each for each in range(start, stop) if times_ms[each] > limit_ms), stop)
 
+    @property
+    def is_in_time_order(self) -> bool:
+        """Whether only heads decide: no commit, request or failed record lets others go ahead."""
+        gate = self.cursors[0].gate
+        return not (gate.closed or gate.awaited_topics or self.source.entry_waits)
+
     def wake_readers(self) -> None:
         for cursor in self.readers:
             cursor.waiters.wake_all()
+
+    def wake_next_readers(self) -> None:
+        """Wake the reader that gets this input's next record, if only heads decide."""
+        found = self.find_next() if len(self.cursors) > 1 else None
+        if found is None or found[0].collected:  # A list ends when another reader asks.
+            self.wake_readers()
+        else:
+            found[0].waiters.wake_all()
 
 
 def _may_be_processing(cursor: SubscriptionCursor, partition: Partition) -> bool:
@@ -192,7 +266,16 @@ class _NoWait:
 class MergeReader:
     """Tells the reader of one subscription when it may process the records of a merged input."""
 
-    __slots__ = ("_cursor", "_handoff", "_input", "_rival", "_turn", "free_until")
+    __slots__ = (
+        "_cursor",
+        "_handoff",
+        "_has_selections",
+        "_input",
+        "_rival",
+        "_rotates",
+        "_turn",
+        "free_until",
+    )
 
     def __init__(
         self, cursor: SubscriptionCursor, merged: MergedInput, handoff: AgentHandoff
@@ -201,10 +284,20 @@ class MergeReader:
         self.free_until = 0
         """The index up to which the last successful `wait` holds."""
         self._rival: tuple[SubscriptionCursor, Partition, int] | None = None
-        if merged.cursors == [cursor] and len(merged.peers) == 1 and cursor.turns is None:
-            [(peer, precedence)] = merged.peers
+        self._rotates = (
+            len(merged.cursors) > 1
+            and cursor in merged.cursors
+            and all(each.is_sequential for each in merged.cursors)
+        )
+        self._has_selections = self._rotates and any(each.selection for each in merged.cursors)
+        # The fast path of `wait` does not report that heads change.
+        is_pair = len(merged.group.inputs) == _PAIR and not any(
+            each.heads.settles for each in merged.groups
+        )
+        if is_pair and merged.cursors == [cursor] and cursor.turns is None:
+            [peer] = merged.list_peers()
             if len(peer.cursors) == 1:
-                self._rival = peer.cursors[0], peer.partition, precedence
+                self._rival = peer.cursors[0], peer.partition, peer.rank < merged.rank
 
     @property
     def is_first(self) -> bool:
@@ -218,6 +311,8 @@ class MergeReader:
     def find_stop(self, batch: InFlightBatch, start: int, stop: int) -> int:
         """Return the index, at most ``stop``, up to which the reader may go from ``start`` now."""
         merged, cursor, run = self._input, self._cursor, batch.run
+        merged.resting.discard(cursor)
+        merged.unsettle()
         if run.topic in cursor.gate.awaited_topics:
             return stop
         if cursor not in merged.cursors:
@@ -261,17 +356,52 @@ class MergeReader:
                 and (own_ms := batch.run.merge_times)
                 and handoff.successor is None
                 and not rival.gate.awaited_topics
-                and not self._input.entry_waits
+                and not self._input.source.entry_waits
             ):
                 if own_ms[index] <= their_ms[rival.index] - precedence:
                     return None
                 handoff.successor = handoff.parked.pop(rival)
                 turn = handoff.parked[self._cursor] = self._turn
                 return turn
+        if self._rotates and (turn := self._rotate(batch)) is not None:
+            return turn
         gate = self._cursor.gate
         stop = index + 1 if gate.closed or gate.awaited_topics else len(batch.run.offsets)
         self.free_until = self.find_stop(batch, index, stop)
         return None if self.free_until > index else self.give_way(batch)
+
+    def _rotate(self, batch: InFlightBatch) -> Any:
+        """Give the turn to the next reader of a shared partition; see `reader_rotation`.
+
+        Return something to await, or None if `find_stop` has to decide.
+        """
+        merged, cursor, run = self._input, self._cursor, batch.run
+        gate, cursors, start = cursor.gate, merged.cursors, cursor.index
+        is_plain = not batch.only and batch.belongs_to is None and run.topic not in gate.pacer.paces
+        if not (is_plain and merged.is_in_time_order and (indexes := list_indexes(cursors, batch))):
+            return None
+        merged.resting.discard(cursor)
+        limit_ms, times_ms = merged.find_limit(run.arrived_s)[0], merged.get_times(run)
+        # A callback can become due between the turns of two agents.
+        passes_over = self._has_selections and not gate.hooks.has_punctuator()
+        for index in range(min(indexes), len(times_ms)):
+            if times_ms[index] > limit_ms:
+                break
+            if not passes_over:
+                return self._give_record(cursors[indexes.index(index)], batch, index)
+            if successor := pass_to_selecting_reader(cursors, indexes, batch, index):
+                return self._give_record(successor, batch, index)
+        return None if cursor.batch is batch and cursor.index == start else _NoWait()
+
+    def _give_record(self, cursor: SubscriptionCursor, batch: InFlightBatch, index: int) -> Any:
+        """Pass the turn. A reader that is sure to run next need not ask for the record again."""
+        handoff = self._handoff
+        is_next = cursor is self._cursor or (handoff.successor is None and cursor in handoff.parked)
+        reader = self if cursor is self._cursor else cursor.merge
+        if is_next and cursor.batch is batch and reader is not None:
+            reader.free_until = index + 1
+            self._input.resting.discard(cursor)
+        return _NoWait() if cursor is self._cursor else self._pass_turn(cursor, batch)
 
     def give_way(self, batch: InFlightBatch) -> Any:
         """Pass the turn to the reader that ``batch`` waits for. Return something to await."""
@@ -284,6 +414,10 @@ class MergeReader:
         if theirs is None or is_busy or cursor.turns or cursor not in self._input.cursors:
             cursor.set_batch_aside()
             return _NoWait()
+        return self._pass_turn(rival, theirs)
+
+    def _pass_turn(self, rival: SubscriptionCursor, theirs: InFlightBatch) -> Any:
+        cursor = self._cursor
         if rival.batch is not theirs:
             rival.set_batch_aside()
             rival.batches.prepend(rival.batches.pop_head(theirs.partition))
@@ -291,8 +425,18 @@ class MergeReader:
             return _NoWait()
         self._handoff.pass_to(rival)
         self._handoff.parked[cursor] = self._turn
+        self._input.resting.add(cursor)
         return self._turn
+
+    def find_choice(self) -> tuple[Iterable[Partition], Collection[Partition]] | None:
+        """Return the partitions whose turn it may be, and all those of which that is known."""
+        group = self._input.group
+        partitions = group.turn_takers.get(self._cursor, ())
+        if len(partitions) <= 1 or not (group.heads.settles and self._input.is_in_time_order):
+            return None
+        candidates = group.heads.list_candidates()
+        return [each.partition for each in candidates if each.partition in partitions], partitions
 
     def on_batch_left(self) -> None:
         """Wake the other readers, whose turn it may be now."""
-        self._input.on_progress(self._input.partition)
+        self._input.source.on_progress(self._input.partition)

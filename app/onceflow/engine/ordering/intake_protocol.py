@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 class Merges(Protocol):
     """What sorts need of `MergedInputs`, which is built on them."""
 
-    def on_progress(self, partition: Partition) -> None: ...
+    def on_progress(self, *partitions: Partition) -> None: ...
 
 
 class TableWaits(Protocol):

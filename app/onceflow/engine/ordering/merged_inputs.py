@@ -8,8 +8,7 @@ from __future__ import annotations
 
 import math
 from bisect import bisect_left
-from collections.abc import Collection, Mapping
-from functools import partial
+from collections.abc import Collection, Mapping, Sequence
 from itertools import accumulate, repeat
 from typing import TYPE_CHECKING, Any, Final
 
@@ -25,7 +24,9 @@ from onceflow.engine.ordering.input_merge import (
     UNKNOWN_HEAD_MS,
     MergedInput,
     MergeReader,
+    PeerGroup,
 )
+from onceflow.engine.ordering.merge_heads import Rest
 from onceflow.environment import env
 from onceflow.ids import MIN_OFFSET, Partition
 from onceflow.kafka.records import RecordRun
@@ -44,7 +45,11 @@ _REQUEST_HEADER: Final = "Faust-Ag-ReplyTo"
 
 
 class MergedInputs:
-    """The merged partitions of this worker."""
+    """The merged partitions of this worker.
+
+    Attributes:
+        entry_waits: The failed records that other inputs may overtake.
+    """
 
     def __init__(
         self, intake: InputQueues, sorts: SortedInputs, graph: DataflowGraph, loads: InitialLoads
@@ -52,10 +57,15 @@ class MergedInputs:
         self._sorted = sorts
         self._intake, self._graph, self.loads = intake, graph, loads
         self._context = intake.context
+        self.inputs = intake.inputs
         self._merges: Mapping[str, frozenset[AgentInput]] = {}
         self._peers: Mapping[str, Collection[str]] = {}
+        self._followed: Collection[str] = ()
         self._inputs: dict[Partition, MergedInput | None] = {}
         self._readers: dict[tuple[SubscriptionCursor, Partition], MergeReader] = {}
+        self._groups: list[PeerGroup] = []
+        self._held: dict[int, dict[Partition, None]] = {}
+        """For each partition number, the partitions whose queues may be waiting for a merge."""
         self._handoff = AgentHandoff()
         self.entry_waits: EntryWaits = {}
         self._late_agents: set[str] = set()
@@ -70,6 +80,9 @@ class MergedInputs:
         """Set the merges up anew, because the graph or the subscriptions may have changed."""
         for merged in filter(None, self._inputs.values()):
             merged.wake_readers()
+        for group in self._groups:
+            group.heads.close()  # Readers keep their merges until they leave their batches.
+        self._groups.clear()
         self._inputs.clear()
         self._readers.clear()
         if self._late_agents:
@@ -81,6 +94,7 @@ class MergedInputs:
         plan = self._graph.order
         self._merges = plan.merges
         self._peers = plan.graph.peers
+        self._followed = self._graph.followed_topics
         self._intake.gate.has_merges = bool(self._merges)
 
     def find_reader(self, cursor: SubscriptionCursor, partition: Partition) -> MergeReader | None:
@@ -99,55 +113,62 @@ class MergedInputs:
         return self._inputs.setdefault(partition, None)
 
     def _build_merge(self, partition: Partition, members: frozenset[AgentInput]) -> None:
-        counts, followed = self._context.topology.partition_counts, self._graph.followed_topics
+        counts, followed = self._context.topology.partition_counts, self._followed
         # At equal times, a table's change comes before the records that look it up.
         topics = sorted(
             {each.topic for each in members},
             key=lambda e: (e not in followed, self._intake.waits.get_depth(e), e),
         )
-        inputs = [
-            MergedInput(
-                each,
-                cursors,
-                self._get_times,
-                partial(self._find_undelivered_ms, each),
-                self.on_progress,
-                self._intake.inputs,
-                self.entry_waits,
-            )
-            for each in [Partition(topic, partition.number) for topic in topics]
-            if counts.get(each.topic) == counts.get(partition.topic)
-            and (cursors := self._list_merged_cursors(each, members))
-        ]
-        readers = [cursor for each in inputs for cursor in self._intake.get_cursors(each.partition)]
+        agents = {name: index for index, name in enumerate(self._context.app.agents)}
+        inputs: list[MergedInput] = []
+        for topic in topics:
+            own = Partition(topic, partition.number)
+            if counts.get(topic) == counts.get(partition.topic):
+                readers = self._intake.get_cursors(own)
+                self._inputs[own] = None
+                if cursors := self._list_merged_cursors(topic, readers, members, agents):
+                    inputs.append(MergedInput(own, len(inputs), cursors, readers, self))
         if sum([len(each.cursors) for each in inputs]) > 1:
-            for rank, each in enumerate(inputs):
-                peers = self._peers[each.partition.topic]
-                each.peers = [
-                    (peer, n < rank)
-                    for n, peer in enumerate(inputs)
-                    if n != rank and peer.partition.topic in peers
-                ]
-                each.readers, self._inputs[each.partition] = readers, each
+            self._add_groups(inputs)
+
+    def _add_groups(self, inputs: Sequence[MergedInput]) -> None:
+        """Give each input its group. Topics with the same peers share one set in the plan."""
+        groups: dict[int, PeerGroup] = {}
+        for each in inputs:
+            topics = self._peers[each.partition.topic]
+            if (group := groups.get(id(topics))) is None:
+                peers = [peer for peer in inputs if peer.partition.topic in topics]
+                group = groups[id(topics)] = PeerGroup(peers, self._followed)
+                for peer in peers:
+                    peer.groups.append(group)
+            each.group = group
+            for cursor in each.cursors:
+                group.turn_takers.setdefault(cursor, set()).add(each.partition)
+            self._inputs[each.partition] = each
+        self._groups += groups.values()
 
     def _list_merged_cursors(
-        self, partition: Partition, members: frozenset[AgentInput]
+        self,
+        topic: str,
+        cursors: Sequence[SubscriptionCursor],
+        members: frozenset[AgentInput],
+        agents: Mapping[str, int],
     ) -> list[SubscriptionCursor]:
-        idle, agents = self._context.upgrade_policy.idle_agents, [*self._context.app.agents]
-        cursors = self._intake.get_cursors(partition)
+        idle = self._context.upgrade_policy.idle_agents
         found = [
             each
             for each in cursors
-            if each.is_ordered and (partition.topic, each.owner) in members
+            if each.is_ordered and (topic, each.owner) in members
             if each.owner not in idle and each.owner not in self._late_agents
         ]
         # A stream that is created outside of any agent gets its owner at the first read.
         unstarted = [each for each in cursors if not (each.owner or each.readers)]
-        return unstarted + sorted(found, key=lambda each: agents.index(each.owner))
+        return unstarted + sorted(found, key=lambda each: agents[each.owner])
 
     # -- heads --
 
-    def _get_times(self, run: RecordRun) -> list[int]:
+    def get_times(self, run: RecordRun) -> list[int]:
+        """Return the times by which a run's records are merged."""
         if run.merge_times is None:
             at = self._intake.inputs[run.partition]
             age_ms = round((env.monotonic() - run.arrived_s) * 1000)
@@ -157,17 +178,29 @@ class MergedInputs:
             )
         return run.merge_times
 
-    def _find_undelivered_ms(self, partition: Partition, arrived_s: float) -> float:
+    def _find_position(self, partition: Partition) -> int | None:
+        """Return the offset from which a partition is undelivered, unless it is not read yet."""
         intake = self._intake
-        at, committed = intake.inputs[partition], intake.inbox.machine.committed_offsets
-        if partition not in committed or self.loads.find_awaited_table(partition):
-            return UNKNOWN_HEAD_MS
+        offset = intake.inbox.machine.committed_offsets.get(partition)
+        if offset is None or self.loads.find_awaited_table(partition):
+            return None
+        if queue := self.inputs[partition].queue:
+            return queue[0].run.offsets[0]
         done = [each.done.get(partition, MIN_OFFSET) for each in intake.get_cursors(partition)]
-        position = at.queue[0].run.offsets[0] if at.queue else max([committed[partition], *done])
+        return max([offset, *done])
+
+    def find_undelivered_ms(self, partition: Partition, arrived_s: float) -> float:
+        """Return the head of an input whose cursors have no record.
+
+        ``arrived_s`` is the arrival time of the record that asks. Later ones are not waited for.
+        """
+        intake, at = self._intake, self.inputs[partition]
+        if (position := self._find_position(partition)) is None:
+            return UNKNOWN_HEAD_MS
         if not self._context.upgrade.can_process(partition, position):
             return math.inf
         if at.queue:
-            return UNKNOWN_HEAD_MS if at.queue[0].lacking else self._get_times(at.queue[0].run)[0]
+            return UNKNOWN_HEAD_MS if at.queue[0].lacking else self.get_times(at.queue[0].run)[0]
         scope = intake.poller.get_scope(partition.topic)
         key = self._sorted.find_frontier(partition, scope, position, arrived_s)
         if key == LAST_KEY:
@@ -176,13 +209,61 @@ class MergedInputs:
             intake.poll.request_room()
         return UNKNOWN_HEAD_MS if key == NO_KEY else get_key_time_ms(key)
 
-    def on_progress(self, partition: Partition) -> None:
-        """Let the inputs that wait for ``partition`` check again."""
-        if (merged := self.find_input(partition)) is not None:
-            merged.wake_readers()
-            for peer, _ in merged.peers:
-                if (at := self._intake.inputs[peer.partition]).held_by is DeliveryWaitReason.ORDER:
+    def find_undelivered_rest(self, partition: Partition) -> Rest | None:
+        """Return the state of an input whose cursors have no record; see `merge_heads`.
+
+        There is none where the head also depends on an initial load, or on other topics.
+        """
+        at, poller = self.inputs[partition], self._intake.poller
+        if partition.topic in self._followed:
+            return None
+        if at.queue:
+            run, is_timed = at.queue[0].run, not at.queue[0].lacking
+            return Rest(is_drained=False, at=self.get_times(run)[0]) if is_timed else None
+        is_sorted = partition in self._sorted.sorters
+        if is_sorted or poller.get_scope(partition.topic) is not Scope.COMMITTED:
+            return None
+        position = self._find_position(partition)
+        idle_s = -math.inf if position is None else at.progress.find_drained_s(position)
+        return Rest(is_drained=True, at=idle_s)
+
+    def request_end(self, partition: Partition, since_s: float) -> bool:
+        """Request a poll if a topic's own end at ``since_s`` is unknown. Return whether it is."""
+        poller, topic = self._intake.poller, partition.topic
+        return (
+            partition in self._intake.inbox.machine.committed_offsets
+            and poller.get_scope(topic) is Scope.COMMITTED
+            and self._context.upgrade.should_consume_topic(topic)
+            and poller.find_end(partition, Scope.COMMITTED, since_s) is None
+        )
+
+    def on_queue_changed(self, partition: Partition) -> None:
+        """Note that records have entered or left a partition's queue."""
+        if (merged := self._inputs.get(partition)) is not None:
+            merged.unsettle()
+
+    def on_progress(self, *partitions: Partition) -> None:
+        """Let the inputs that wait for any of ``partitions`` check again."""
+        changed = [*filter(None, map(self.find_input, partitions))]
+        for merged in changed:
+            merged.unsettle()
+            if len(merged.readers) > len(merged.cursors):
+                merged.wake_readers()  # Those that trail the merge wait for no head.
+        groups = {group: merged for merged in changed for group in merged.groups}
+        for group, merged in groups.items():
+            if merged.is_in_time_order:
+                for each in group.heads.list_candidates():
+                    each.wake_next_readers()
+            else:
+                for each in group.heads.inputs:
+                    each.wake_readers()
+        for group, merged in groups.items():
+            held = self._held.get(merged.partition.number, {})
+            for each in [e for e in held if e in group.inputs and partitions != (e,)]:
+                if (at := self.inputs.get(each)) and at.held_by is DeliveryWaitReason.ORDER:
                     self._intake.deliver_queued(at)
+                else:
+                    held.pop(each, None)
 
     def count_deliverable(self, at: InputPartition) -> int:
         """Return how many queued records may go to the cursors, where they wait for their turn.
@@ -190,14 +271,19 @@ class MergedInputs:
         The search for a poison pill commits up to a suspect at once. During such a search, records
         therefore wait for their turn in the queue.
         """
+        if not (count := self._count_in_turn(at)):
+            self._held.setdefault(at.partition.number, {})[at.partition] = None
+        return count
+
+    def _count_in_turn(self, at: InputPartition) -> int:
         run, merged, load = at.queue[0].run, self.find_input(at.partition), at.progress.load
         if load.is_undecided and load.first_ms is None:
-            load.first_ms = self._get_times(run)[0]
+            load.first_ms = self.get_times(run)[0]
         if run.topic in self._intake.gate.awaited_topics:
             return len(run)
         is_decided = run.topic in self._graph.followed_topics or all(
-            self.loads.try_decide(peer, self._get_times(run)[0], run.arrived_s)
-            for peer, _ in (merged.peers if merged else ())
+            self.loads.try_decide(peer, self.get_times(run)[0], run.arrived_s)
+            for peer in (merged.group.tables if merged else ())
         )
         if not is_decided or self.loads.find_awaited_table(at.partition):
             return 0
@@ -216,7 +302,8 @@ class MergedInputs:
         if (
             merged is not None
             and any(each.owner == agent for each in merged.cursors)
-            and any(peer.partition.topic == run.topic for peer, _ in merged.peers)
+            and run.topic != partition.topic
+            and run.partition in merged.group.inputs
         ):
             # Otherwise the merge would not wait for an open transaction.
             is_awaited = self._intake.poller.get_scope(partition.topic) is Scope.UPSTREAM
@@ -225,7 +312,7 @@ class MergedInputs:
         if (run.topic, partition.topic) not in self._graph.order.mutual_waits:
             return 0
         next_ms = self._find_next_change_ms(partition, agent)
-        return bisect_left([*accumulate(self._get_times(run), max)], next_ms)
+        return bisect_left([*accumulate(self.get_times(run), max)], next_ms)
 
     def _find_next_change_ms(self, partition: Partition, agent: str) -> float:
         queue = self._intake.inputs[partition].queue
@@ -235,7 +322,7 @@ class MergedInputs:
             runs += [queue[0].run] if queue and not queue[0].lacking else []
             for run in sorted(runs, key=lambda each: each.offsets[0]):
                 if (index := bisect_left(run.offsets, position)) < len(run):
-                    return self._get_times(run)[index]
+                    return self.get_times(run)[index]
         return -math.inf
 
     def find_awaited_partition(self, at: InputPartition) -> Partition | None:
@@ -248,13 +335,13 @@ class MergedInputs:
         _, batch, index = merged.find_next() or (None, None, 0)
         if batch is None and at.held_by is not DeliveryWaitReason.ORDER:
             return None
-        for peer, _ in merged.peers if batch is None else ():
+        for peer in merged.group.tables if batch is None else ():
             load = self._intake.inputs[peer.partition].progress.load
-            if load.end == OPEN or load.is_undecided:
+            if peer is not merged and (load.end == OPEN or load.is_undecided):
                 return peer.partition
         run = at.queue[0].run if batch is None else batch.run
         limit_ms, peer = merged.find_limit(run.arrived_s)
-        return peer.partition if self._get_times(run)[index] > limit_ms else None
+        return peer.partition if self.get_times(run)[index] > limit_ms else None
 
 
 def _date_tombstones(run: RecordRun, at: InputPartition) -> list[int]:

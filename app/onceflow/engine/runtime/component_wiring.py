@@ -569,21 +569,21 @@ class EngineComponents:
 
     def _close_cycles(self) -> None:
         """Link components to those that were built on them, and so cannot be their arguments."""
-        self.gate.connect(
-            GateHooks(
-                get_cursors=self.intake.get_cursors,
-                find_merge_reader=self.intake.merged.find_reader,
-                on_batch_finished=self.intake.on_batch_finished,
-                on_reader_idle=self.calls.on_reader_idle,
-                on_misrouted=self.intake.misrouted.forward_record,
-                on_exhausted=self.failures.skipper.on_exhausted_record,
-                on_missing_time=self.failures.on_missing_event_time,
-                check_oversized=self.failures.check_oversized_entries,
-                on_first_access=self.edge_guard.on_first_access,
-                on_table_used=self.turns.on_table_used,
-                on_partition_access=self.growth.on_partition_access,
-            )
+        hooks = GateHooks(
+            get_cursors=self.intake.get_cursors,
+            find_merge_reader=self.intake.merged.find_reader,
+            has_punctuator=lambda: self.punctuator.is_needed,
+            on_batch_finished=self.intake.on_batch_finished,
+            on_reader_idle=self.calls.on_reader_idle,
+            on_misrouted=self.intake.misrouted.forward_record,
+            on_exhausted=self.failures.skipper.on_exhausted_record,
+            on_missing_time=self.failures.on_missing_event_time,
+            check_oversized=self.failures.check_oversized_entries,
+            on_first_access=self.edge_guard.on_first_access,
+            on_table_used=self.turns.on_table_used,
+            on_partition_access=self.growth.on_partition_access,
         )
+        self.gate.connect(hooks)
         self.intake.calls = self.calls
         self.clients.recover_offsets = self.offset_backup.recover_offsets
         self.clients.choose_witness = self._witnesses.choose_probe_partition
