@@ -22,7 +22,7 @@ from onceflow.cli.record_formatting import print_polled_records, print_state_ent
 from onceflow.cli.sink_transaction_actions import print_document
 from onceflow.cli.topology import print_topology
 from onceflow.engine.runtime.topology_description import AgentNode, Topology
-from onceflow.engine.tables.row_decoders import iter_key_encodings, prefix_encodings
+from onceflow.engine.tables.row_decoders import iter_key_encodings
 from onceflow.errors import ConfigError
 from onceflow.http.status_page import render_status_page
 from onceflow.ids import Partition
@@ -33,6 +33,7 @@ from onceflow.observe.metrics import WorkerMetrics
 from onceflow.operate.records.input_line_reader import InputLine, KeyTimeExtractor
 from onceflow.operate.state.changelog_entries import StateRow, TableChangelogSource
 from onceflow.operate.state.table_reader import StateQueryResult
+from onceflow.serialization.tables.key_prefixes import prefix_encodings
 from onceflow.text_sanitizing import escape_controls, format_json, format_one_line
 
 ACTING = [
@@ -237,4 +238,4 @@ def test_nan_and_arguments_in_other_encodings_are_accepted():
     document = orjson.loads(printed(print_record, odd, "json"))
     assert document["value"] == ["NaN", "NaN", "-Infinity", 1e30]
     assert b"\xff" in iter_key_encodings("\udcff")
-    assert prefix_encodings("\udcff")[0] == b"\xff"
+    assert b"\xff" in prefix_encodings("\udcff")

@@ -136,8 +136,9 @@ def scan(
 
     Example: onceflow state scan shop:app totals --prefix al --limit 20
     """
-    from onceflow.engine.tables.row_decoders import RowFilter, prefix_encodings
+    from onceflow.engine.tables.row_decoders import RowFilter
     from onceflow.http.query_api import StateQuery
+    from onceflow.serialization.tables.key_prefixes import prefix_encodings
 
     selection = RowFilter(prefixes=prefix_encodings(prefix), timestamp_ms=part.window_ms)
     query = StateQuery(table, prefix=prefix, from_ms=part.window_ms, to_ms=part.window_ms)

@@ -444,7 +444,8 @@ class DiagnosticKind(StrEnum):
         "per partition, declare the table with ``per_partition=True``.",
     )
     """An agent or callback iterates over a table, takes its length or clears it, but sees only the
-    partition of its current record. A ranking or a total would lack the other partitions. A
+    partition of its current record. So does a scan by a prefix that does not begin with the
+    record's key. A ranking or a total would lack the other partitions. A
     global table that the application writes has the other partitions, but not as of the record.
     Silencing this diagnostic for it accepts that, also for lookups."""
 

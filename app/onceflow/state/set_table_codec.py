@@ -70,6 +70,11 @@ def build_set_key_prefix(inner: bytes, bounds: bytes = b"") -> bytes:
     return bounds + len(inner).to_bytes(_LENGTH_BYTES, "big") + inner
 
 
+def encode_key_length(length: int) -> bytes:
+    """Return how the store keys begin, in a table without windows, for set keys of one length."""
+    return length.to_bytes(_LENGTH_BYTES, "big")
+
+
 def build_set_key_range_end(prefix: bytes) -> bytes:
     """Return the upper bound for a scan over the members of one set.
 

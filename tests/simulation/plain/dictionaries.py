@@ -61,6 +61,11 @@ class Table(dict):
             return Lookup(value, self._process.list_later(self.followed, key), self._is_global)
         return value
 
+    def items(self, *, prefix=None):
+        if prefix is None:
+            return super().items()
+        return sorted(each for each in super().items() if each[0][: len(prefix)] == prefix)
+
     def follow(self, topic):
         (self.followed,) = topic.names
         self._process.followers.setdefault(self.followed, []).append(self)

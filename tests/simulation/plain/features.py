@@ -202,6 +202,29 @@ def scan(program, random):
     program.add_step("scan", text, "total")
 
 
+@step
+def prefix_scan(program, random):
+    """List a customer's items. Scanning by item instead would need all partitions."""
+    key, prefix = random.choice(
+        [
+            ('(customer, order["item"])', "(customer,)"),
+            ("f\"{customer}:{order['item']}\"", 'f"{customer}:"'),
+        ]
+    )
+    if random.random() < 0.25:
+        key, prefix = '(order["item"], customer)', '(order["item"],)'
+        program.add_key_mistake("scan of another prefix", "shelves")
+    program.add_table("shelves", "default=int", kind=random.choice(["Table", "GlobalTable"]))
+    text = f"""
+        if order["kind"] == "return":
+            shelves.pop({key}, None)
+        else:
+            shelves[{key}] += order["cents"]
+        shelf = [cents for _, cents in shelves.items(prefix={prefix})]
+    """
+    program.add_step("prefix_scan", text, "shelf")
+
+
 @feature(is_step=True, weight=0.5)
 def key_of_one_partition(program, random):
     """An order's id occurs in only one partition, but the program has to say so."""

@@ -63,13 +63,22 @@ def _use_mapping(table: Any, rng: Random, key: Any) -> Any:
         lambda: table[key],
         lambda: table.pop(key),
         lambda: [key in table, len(table)],
-        lambda: sorted(map(repr, table.values())),
+        lambda: [sorted(map(repr, table.values())), *_scan_prefixes(table)],
         lambda: number < 30 and table.clear(),
     )
     try:
         return rng.choice(operations)()
     except KeyError:
         return "missing"
+
+
+def _scan_prefixes(table: Any) -> list[Any]:
+    """Return the entries whose keys begin with "k", and how many have "a" as their first member."""
+    if not isinstance(table, dict):
+        return [[*map(repr, table.items(prefix="k"))], len(table.keys(prefix=("a",)))]
+    pairs = [each for each in table.items() if isinstance(each[0], str) and each[0][0] == "k"]
+    count = sum(isinstance(key, tuple) and key[0] == "a" for key in table)
+    return [[*map(repr, sorted(pairs))], count]
 
 
 def _use_set(members: Any, rng: Random) -> Any:

@@ -63,7 +63,7 @@ def purge_expired_entries(part: TtlPartition, watermark_ms: int) -> int:
     rows = _read_indexed_rows(part, [*filter(horizon.__gt__, index_keys)])
     expired = find_keys_written_by(rows.items(), watermark_ms - part.ttl_ms)
     cached = part.by_store_key
-    part.purged_keys += filterfalse(cached.__contains__, expired)
+    part.purge([*filterfalse(cached.__contains__, expired)])
     for store_key in filter(cached.__contains__, expired):
         part.delete(cached[store_key])
     _finish_index_range(part, stored_keys, rows, expired, watermark_ms)

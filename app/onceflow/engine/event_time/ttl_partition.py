@@ -45,6 +45,7 @@ from onceflow.engine.execution.uncommitted_records import get_watermark_times
 from onceflow.engine.output.oversized_records import RecordTooLarge
 from onceflow.engine.stores.cache_entry import ABSENT, TableCacheEntry
 from onceflow.engine.stores.codec_protocol import TableCodec
+from onceflow.engine.stores.entry_counts import PartitionCounter
 from onceflow.engine.stores.table_partition import TablePartition
 from onceflow.engine.stores.window_expiry import ExpiryScanner, ExpiryTimeSource
 from onceflow.environment import env
@@ -302,7 +303,22 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
             each for each in rows if not is_row_expired(each[1], ttl_ms, now_ms)
         )
 
+    def _create_counter(self) -> PartitionCounter:
+        counter = PartitionCounter(self.store, self.codec.name, self.dirty, has_ttl=True)
+        counter.note_purged(self.purged_keys)
+        return counter
+
+    def _get_expiry_cutoff_ms(self) -> int | None:
+        now_ms = self.get_reader_time_ms()
+        return None if now_ms is None else now_ms - self.ttl_ms
+
     # -- writes --
+
+    def purge(self, store_keys: list[bytes]) -> None:
+        """Delete expired entries that are not in the cache."""
+        self.purged_keys += store_keys
+        if isinstance(self.counter, PartitionCounter):
+            self.counter.note_purged(store_keys)
 
     def cell_to_write(self, key: Any) -> TableCacheEntry:
         """Return the cache entry for a write of ``key``. An expired entry is deleted first."""
@@ -351,11 +367,11 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
         is_stable = cls is not float and cls in codec.stable  # NaN is not read back as NaN.
         before = cell.row
         is_expired = before is not None and self._is_expired_for_write(cell.store_key, before)
-        if is_stable and cls is int and -_INT_END < value < _INT_END:
-            encoded, copy = b"%d" % value, None
-        else:
-            replaced = None if is_expired else before
-            encoded, copy = codec.encode_with_copy(value, replaced, cell.seen_row)
+        encoded, copy = (
+            (b"%d" % value, None)
+            if is_stable and cls is int and -_INT_END < value < _INT_END
+            else codec.encode_with_copy(value, None if is_expired else before, cell.seen_row)
+        )
         write_time = encode_write_time(time_ms)
         key_bytes = len(cell.store_key)
         if key_bytes + len(encoded) > self.size_limit.safe_bytes:
@@ -373,6 +389,8 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
                 write_time = previous_time
             if self.saved is not None:
                 self.saved.setdefault(cell, (cell.row, cell.value, cell.fresh))
+            if self.counter is not None:
+                self.counter.note_change(cell)
             row = cell.row = row + write_time
             cell.seen_row = row
             cell.fresh, cell.value = is_stable, value if is_stable else copy
@@ -398,6 +416,8 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
         except RecordTooLarge as error:  # No input record is to blame.
             message = f"An existing entry has no room for the write time that ttl= adds. {error}"
             raise ProcessingError(message) from error
+        if self.counter is not None:
+            self.counter.note_change(cell)
         cell.row = row
         self.unindexed.append(cell)
         if not cell.dirty:

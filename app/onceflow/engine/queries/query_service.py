@@ -54,7 +54,6 @@ from onceflow.engine.tables.row_decoders import (
     hide_expired_entries,
     iter_key_encodings,
     make_decoder_return_hex_values,
-    prefix_encodings,
 )
 from onceflow.environment import env
 from onceflow.errors import OnceflowError, Unanswered
@@ -66,6 +65,7 @@ from onceflow.kafka.partitioner import partition_for
 from onceflow.limits import STATE_OWNER_CHECK_S, STATE_WAIT_S_MAX
 from onceflow.public_names import get_public_name
 from onceflow.serialization.tables.key_equality import deserialize_key_structure
+from onceflow.serialization.tables.key_prefixes import prefix_encodings
 
 if TYPE_CHECKING:
     from onceflow.decisions.commit.offset_metadata_codec import CommitMarker

@@ -52,6 +52,7 @@ if TYPE_CHECKING:
     from faust.types import AppT
 
     from onceflow.engine.clients.kafka_clients import KafkaClients
+    from onceflow.engine.stores.entry_counts import GlobalCounter
     from onceflow.engine.stores.store_manager import StoreManager
 
 log = EventLogger(__name__)
@@ -84,6 +85,7 @@ class GlobalTableReplica:
         self.loaders = {n: RestoreLoader(store, str(n), spec.layout) for n in self.numbers}
         self._read_cache: dict[bytes, tuple[int, bytes] | None] = {}
         self._cached_bytes = 0
+        self.counter: GlobalCounter | None = None
         self._cached_bytes_max = buffers.state_memory_bytes * _CACHE_SHARE
 
     def log_rebuilt_partitions(self) -> None:
@@ -131,12 +133,6 @@ class GlobalTableReplica:
                     return number, row
         return None
 
-    def scan(self, skipped: Container[int]) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the encoded keys and values of all partitions that are not in ``skipped``."""
-        for number in self.numbers:
-            if number not in skipped:
-                yield from self.store.scan(str(number))
-
     def scan_keys(self, start: bytes, stop: bytes, skipped: Container[int]) -> Iterator[bytes]:
         """Iterate over the keys of a range in all partitions except those ``skipped``."""
         for number in self.numbers:
@@ -158,6 +154,8 @@ class GlobalTableReplica:
         loader = self.loaders[run.number]
         # Looked up for each piece: an epoch of this worker may be fed in between.
         while (start := bisect_left(run.offsets, self.position(run.number))) < len(run.offsets):
+            if self.counter is not None:
+                self.counter.note_replica_changes(run.number, run.keys[start:])
             pieces = loader.write_changelog_in_chunks(
                 run.keys[start:], run.values[start:], run.offsets[start:], now_ms=now_ms
             )
@@ -181,8 +179,14 @@ class GlobalTableReplica:
         )
         # A replica that has not reached `before` gets the changes later, from the changelog.
         if before <= self.position(number) <= (position or 0):
-            self.store.replay(str(number), change, now_ms=now_ms)
-            self.clear_read_cache()
+            self.replay(number, change, now_ms)
+
+    def replay(self, number: int, change: TableChanges, now_ms: int) -> None:
+        """Write changes to partition ``number``."""
+        if self.counter is not None:
+            self.counter.note_replica_changes(number, (store_key for store_key, _ in change.rows))
+        self.store.replay(str(number), change, now_ms=now_ms)
+        self.clear_read_cache()
 
     def clear_read_cache(self) -> None:
         """Clear the read cache.
@@ -319,8 +323,7 @@ class GlobalReplicaManager:
             await asyncio.to_thread(discard_present_keys, high, end)
             high = end
         tombstones = TableChanges([(key, None) for key in sorted(absent)])
-        replica.store.replay(table, tombstones, now_ms=wall_ms())
-        replica.clear_read_cache()
+        replica.replay(partition.number, tombstones, wall_ms())
 
     def _on_tail_done(self, tail: asyncio.Task[None]) -> None:
         """Fail the worker if the task that reads the changelogs ends unexpectedly.

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import cached_property
 from itertools import chain
 from typing import Any, Final, NamedTuple, cast
@@ -21,6 +22,7 @@ from onceflow.errors import OnceflowError
 from onceflow.serialization.json_parsing import read_json
 from onceflow.serialization.models.type_inspection import get_field_values
 from onceflow.serialization.tables.key_equality import encode_key_json
+from onceflow.serialization.tables.key_prefixes import KeyPrefix
 from onceflow.state.window_key_codec import to_record_key
 
 WHOLE: Final = "="
@@ -31,6 +33,9 @@ TEXT: Final = "text"
 
 FIELDS: Final = "fields"
 """The shape of dicts and models."""
+
+_ITEMS: Final = " items"
+"""The shape of a tuple or list is its length, followed by this text."""
 
 DELIMITERS: Final = ":|/_-.#,;@ "
 
@@ -54,8 +59,38 @@ class KeyPart(NamedTuple):
     selectors: Sequence[str]
 
 
+@dataclass(frozen=True, slots=True, repr=False)
+class PartialKey:
+    """Stands for all keys of one shape that have a prefix. They all have ``parts``."""
+
+    prefix: KeyPrefix
+    shape: str
+    parts: list[KeyPart]
+
+    def __repr__(self) -> str:
+        return f"with the prefix {self.prefix!r}"
+
+
+def list_partial_keys(prefix: KeyPrefix, shapes: Iterable[str]) -> list[PartialKey]:
+    """Return a `PartialKey` for each shape that can have a prefix. A table has used ``shapes``."""
+    if not isinstance(prefix, tuple):
+        first_fields = {"<" + each for each in DELIMITERS if ord(each) in to_text(prefix)}
+        parts = [each for each in _split_text(prefix) if first_fields.issuperset(each.selectors)]
+        return [PartialKey(prefix, TEXT, [each for each in parts if each.selectors])]
+    size = len(prefix)
+    parts = [*_iter_members(dict(enumerate(prefix)), "")]
+    parts += [KeyPart(prefix[:end], [f":{end}"]) for end in range(2, size + 1)]
+    sizes = [int(each.removesuffix(_ITEMS)) for each in shapes if each.endswith(_ITEMS)]
+    return [
+        PartialKey(prefix, f"{each}{_ITEMS}", split_key(prefix)[1] if each == size else parts)
+        for each in [each for each in sizes if each >= size] or [size + 1]
+    ]
+
+
 def split_key(key: Any) -> tuple[str, list[KeyPart]]:
     """Return the shape of a table key, and the parts that could be a record key."""
+    if key.__class__ is PartialKey:
+        return key.shape, key.parts
     members = _get_members(key)
     if members is None:
         return TEXT, _split_text(key)
@@ -64,7 +99,7 @@ def split_key(key: Any) -> tuple[str, list[KeyPart]]:
         return FIELDS, parts
     items = tuple(members.values())
     parts += [KeyPart(items[:end], [f":{end}"]) for end in range(2, len(items))]
-    return f"{len(items)} items", parts
+    return f"{len(items)}{_ITEMS}", parts
 
 
 def _get_members(key: Any) -> dict[Any, Any] | None:

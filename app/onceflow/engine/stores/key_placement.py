@@ -15,7 +15,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 from weakref import ref
 
 from faust.exceptions import KeyDecodeError
@@ -30,9 +30,11 @@ from onceflow.engine.stores.key_parts import (
     TEXT,
     WHOLE,
     KeyPart,
+    PartialKey,
     RecordKeys,
     find_forms,
     iter_equivalents,
+    list_partial_keys,
     split_key,
     to_text,
 )
@@ -50,9 +52,16 @@ from onceflow.errors import DeserializationError, OnceflowError
 from onceflow.ids import Partition
 from onceflow.observe.diagnostic_kinds import DiagnosticKind
 from onceflow.schemas.registered_schema import get_schema_prefix
+from onceflow.serialization.tables.key_prefixes import KeyPrefix
 
 if TYPE_CHECKING:
     from onceflow.columns.record_batch import RecordBatch
+
+
+PREFIX_REMEDY: Final = (
+    "begin the prefix and all keys of the table with the record's key, as in prefix=f'{key}:' or "
+    "prefix=(key,)"
+)
 
 
 class KeyedState(Protocol):
@@ -203,7 +212,7 @@ class KeyPlacement:
         source = record.batch.partition
         placed = self._partitions.find_choices(raw, source, record.batch.run.keys)
         fail_if_alone = partial(self._fail_if_alone, key, *_locate(record))
-        use = KeyUse(key, part, raw, source)
+        use = KeyUse(key.prefix if key.__class__ is PartialKey else key, part, raw, source)
         choices |= self._spellings.check(use, record.channel, fail_if_alone)
         self._rules.narrow(self._name, choices)
         self._rules.add_right_key(self._name, self._partitions.name_source(topic), raw, placed)
@@ -356,6 +365,8 @@ class KeyPlacement:
             raise self._build_record_error(key, f"the key of {subject} contains the delimiter")
         if self._is_established(record):
             self._fail_if_alone(key, *_locate(record), f"{subject} has another key")
+        if key.__class__ is PartialKey:
+            return False  # `check_scan` names the remedy.
         self._diagnostics.refuse(
             self._choose_kind(),
             table=self._name,
@@ -370,7 +381,7 @@ class KeyPlacement:
         return False
 
     def _refuse_key(self, key: Any, record: RecordEvent, subject: str, *, is_write: bool) -> bool:
-        if not self._is_intended(record, is_write=is_write):
+        if key.__class__ is not PartialKey and not self._is_intended(record, is_write=is_write):
             self._diagnostics.refuse(
                 self._choose_kind(),
                 table=self._name,
@@ -414,15 +425,37 @@ class KeyPlacement:
         kind = DiagnosticKind.TABLE_KEY_ELSEWHERE
         return not is_write and self._diagnostics.is_silenced(kind, self._name)
 
-    def check_scan(self, scanned: str) -> None:
+    def check_prefix(self, prefix: KeyPrefix) -> bool:
+        """Return whether every key with a prefix belongs to the current record.
+
+        The table's rule is narrowed so that this also holds for the keys that are written later.
+        """
+        reference = get_current_ref(None)
+        record: Any = reference and reference()
+        if (
+            not isinstance(record, RecordEvent)
+            or self._table.materialized_topics  # The followed topic is partitioned by whole keys.
+            or self._diagnostics.is_silenced(DiagnosticKind.TABLE_ROWS_ELSEWHERE, self._name)
+        ):
+            return False
+        self.load_rules()
+        keys = list_partial_keys(prefix, self._rules.get_rule(self._name))
+        return all(each.parts and self._check_slowly(each, record, is_write=False) for each in keys)
+
+    def check_scan(self, scanned: str, prefix: KeyPrefix | None = None) -> None:
         """Refuse an iteration over one partition of the table, or of its key index ``scanned``."""
         kind = DiagnosticKind.TABLE_ROWS_ELSEWHERE
         if not self._diagnostics.is_silenced(kind, scanned):
+            has_remedy = prefix is not None and not self._table.materialized_topics
             self._diagnostics.refuse(
                 kind,
                 table=self._name,
-                meaning=f"the code uses all entries of {self._name}, but sees only one of its "
-                f"{self._count} partitions",
+                meaning=f"the code uses {describe_scan(self._name, prefix)}, but sees only one of "
+                f"its {self._count} partitions",
+                action=f"{PREFIX_REMEDY}, or use a table with one partition. See 'onceflow docs "
+                "keys#scan-by-prefix'"
+                if has_remedy
+                else None,
             )
         reference = get_current_ref(None)
         record = reference and reference()
@@ -456,6 +489,11 @@ class KeyPlacement:
                 raise batch.blame(index, "key", str(error).removesuffix(".")) from None
             if key.__class__ in (str, bytes, int) and not self._spellings.needs_every_key:
                 return  # The decoder reads each of these from one form.
+
+
+def describe_scan(table: str, prefix: KeyPrefix | None) -> str:
+    whole = f"all entries of {table}"
+    return whole if prefix is None else f"{whole} with the prefix {prefix!r:.80}"
 
 
 def _locate(record: RecordEvent) -> tuple[Partition, int]:

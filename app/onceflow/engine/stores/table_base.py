@@ -15,7 +15,7 @@ choose a kind with the methods of `table.Table`.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Iterator, Mapping
+from collections.abc import Callable, Container, Mapping
 from copy import copy
 from dataclasses import replace
 from functools import cached_property, partial, update_wrapper
@@ -74,6 +74,7 @@ from onceflow.engine.topology.agent_inspection import ObjectsUsedByCode, find_ob
 from onceflow.engine.topology.expected_edges import parse_uses
 from onceflow.environment import env
 from onceflow.errors import ConfigError, OutsideRecord, TopologyError
+from onceflow.serialization.tables.key_prefixes import KeyPrefix
 from onceflow.serialization.tables.unknown_fields import UnknownFieldKeeper
 from onceflow.serialization.tables.value_snapshots import SCALARS
 from onceflow.serialization.topics.json_codec import is_json_serializer
@@ -414,21 +415,16 @@ class StoredTable(TableMapping[K, V]):
         """Number of partitions of the changelog."""
         return self.sender.topic_creator.planned_partition_count(str(self.changelog_topic_name))
 
-    def _iter_items(self) -> Iterator[tuple[Any, Any]]:
-        if self.part_for_read() is not None and not self.is_replicated:
-            self.check_scan()
-        return super()._iter_items()
-
-    def check_scan(self) -> None:
-        """Refuse an operation on all entries, if the record's partition has only some of them."""
+    def check_scan(self, prefix: KeyPrefix | None = None) -> None:
+        """Refuse a record's use of all entries, or of all with a prefix, if it would miss some."""
         placement = (self if self.indexed_table is None else self.indexed_table).placement
-        if placement is not None:
-            placement.check_scan(self.name)
+        if placement is not None and (prefix is None or not placement.check_prefix(prefix)):
+            placement.check_scan(self.name, prefix)
 
     def clear(self) -> None:
         """Delete all keys. The table must have one partition, or `per_partition=True`."""
         if current_record() is not None:
-            self.check_scan()
+            StoredTable.check_scan(self)  # A global table clears only one partition too.
         super().clear()
 
     def create_codec(self) -> Any:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import ItemsView, Iterator, KeysView, ValuesView
+from collections.abc import ItemsView, Iterable, Iterator, KeysView, ValuesView
 from functools import partial
 from typing import Any, Final, cast
 
@@ -18,8 +18,16 @@ from onceflow.engine.execution.record_event import RecordEvent, get_current_ref
 from onceflow.engine.stores.access_conflicts import ALL_KEYS, ConflictDetector
 from onceflow.engine.stores.cache_entry import ABSENT
 from onceflow.engine.stores.held_values import ValueTracker
+from onceflow.engine.stores.partition_scans import RowSelection
 from onceflow.engine.stores.table_partition import TablePartition
+from onceflow.serialization.tables.key_prefixes import (
+    KeyPrefix,
+    is_false_match,
+    list_prefix_ranges,
+    prefix_encodings,
+)
 from onceflow.serialization.tables.value_snapshots import SCALARS
+from onceflow.serialization.topics.json_codec import is_json_serializer
 
 _MISSED_LOOKUPS_MAX: Final = 64
 """How many of its latest misses a record remembers."""
@@ -44,6 +52,10 @@ class TableMapping(FaustTable[K, V]):
     @abstractmethod
     def part_for_read(self, key: Any = ALL_KEYS) -> TablePartition | None:
         """Return the table partition of the current record; None if no record is in progress."""
+
+    @abstractmethod
+    def check_scan(self, prefix: KeyPrefix | None = None) -> None:
+        """Refuse a record's use of all entries, or of all with a prefix, if it would miss some."""
 
     def found(self, key: Any) -> Any:
         """Return the value of ``key``, including uncommitted writes; ABSENT if it is missing."""
@@ -115,27 +127,75 @@ class TableMapping(FaustTable[K, V]):
         found = (part.read_committed(key) for part in self.parts.values())
         return next((value for value in found if value is not ABSENT), ABSENT)
 
-    def _iter_items(self) -> Iterator[tuple[Any, Any]]:
+    def _iter_items(self, selection: RowSelection) -> Iterator[tuple[Any, Any]]:
         part = self.part_for_read()
         if part is not None:
-            yield from part.items()
+            yield from part.iter_pairs(part.iter_rows(selection))
             return
-        for part in list(self.parts.values()):
-            yield from part.iter_pairs(part.iter_committed_rows())
+        for _, part in sorted(self.parts.items()):
+            yield from part.iter_pairs(part.iter_committed_rows(selection))
 
-    def _iter_items_any_thread(self) -> Iterator[tuple[Any, Any]]:
+    def _scan(self, prefix: KeyPrefix | None, *, has_values: bool) -> Iterator[tuple[Any, Any]]:
         self.held.store_all_changes()
         try:
-            self.part_for_read()
+            part = self.part_for_read()
         except WrongThreadError as wrong:
-            return iter(wrong.loop.call(lambda: list(self._iter_items())))
-        return self._iter_items()
+            return iter(wrong.loop.call(lambda: [*self._scan(prefix, has_values=has_values)]))
+        if prefix is not None:
+            self._check_prefix_type(prefix)
+        if part is not None:
+            self.check_scan(prefix)
+        if prefix is None:
+            return self._iter_items(RowSelection(has_values=has_values))
+        ranges = list_prefix_ranges(self._iter_store_prefixes(prefix_encodings(prefix)))
+        pairs = self._iter_items(RowSelection(ranges, has_values))
+        return (each for each in pairs if not is_false_match(each[0], prefix))
+
+    def _check_prefix_type(self, prefix: object) -> None:
+        is_json = is_json_serializer(self.key_serializer)
+        if not isinstance(prefix, str | bytes | tuple):
+            remedy = "Pass a string, bytes, or a tuple with the first members of the keys."
+        elif not (is_json or (self.key_serializer == "raw" and not isinstance(prefix, tuple))):
+            remedy = f"It needs keys in JSON, but the key serializer is {self.key_serializer!r}."
+        elif self.window is not None:
+            remedy = "The entries of a windowed table are ordered by time. Read them by key."
+        else:
+            return
+        raise TypeError(f"Table {self.name}: prefix={prefix!r:.80} is not supported. {remedy}")
+
+    def _iter_store_prefixes(self, forms: Iterable[bytes]) -> Iterable[bytes]:
+        """Return in order how the store keys begin whose table keys begin with one of ``forms``."""
+        head = next((part.rows_from for part in self.parts.values()), None) or b""
+        return [head + each for each in forms]
 
     def __iter__(self) -> Iterator[K]:
-        return (key for key, _ in self._iter_items_any_thread())
+        return (key for key, _ in self._scan(None, has_values=False))
 
     def __len__(self) -> int:
-        return sum(1 for _ in self._iter_items_any_thread())
+        self.held.store_all_changes()
+        try:
+            part = self.part_for_read()
+        except WrongThreadError as wrong:
+            return wrong.loop.call(self.__len__)
+        if part is not None:
+            self.check_scan()
+        count = self._look_up_count(part)
+        if count is None:
+            return sum(1 for _ in self._iter_items(RowSelection(has_values=False)))
+        return count
+
+    def _look_up_count(self, part: TablePartition | None) -> int | None:
+        """Return the number of entries that a reader of ``part`` sees; None if it takes a scan."""
+        parts = [*self.parts.values()] if part is None else [part]
+        # A counter belongs to the event loop's thread, and a reader without a record may have any.
+        if not all(each.is_plain for each in parts) or self.gate.loop.is_other_thread:
+            return None
+        return sum(each.count_entries(is_committed=part is None) for each in parts)
+
+    def forget_count(self) -> None:
+        """Count the entries anew when next asked, because they change without a write."""
+        for part in self.parts.values():
+            part.counter = None
 
     def get(self, key: K, default: Any = ABSENT) -> V | MaybeNone:
         """Return the value of a key, or a default if the key is missing.
@@ -207,26 +267,40 @@ class TableMapping(FaustTable[K, V]):
         """Delete all keys in the partition of the current record."""
         part = self.part_for_write()
         self.held.store_all_changes()
-        for key, _ in list(part.items()):
+        for key, _ in list(part.iter_pairs(part.iter_rows(RowSelection(has_values=False)))):
             self.held.release(key)
             part.delete(part.cell_to_write(key))
 
-    def keys(self) -> KeysView[K]:
-        """Return an unordered list of keys. Like `items`, this scans the state store."""
-        return cast("KeysView[K]", [key for key, _ in self._iter_items_any_thread()])
+    def keys(self, *, prefix: KeyPrefix | None = None) -> KeysView[K]:
+        """Return a list of keys. Like `items`, this scans the state store.
 
-    def values(self) -> ValuesView[V]:
-        """Return an unordered list of values. Like `items`, this scans the state store."""
-        return cast("ValuesView[V]", [value for _, value in self.items()])
+        Args:
+            prefix: Selects keys by their start, as for `items`.
+        """
+        return cast("KeysView[K]", [key for key, _ in self._scan(prefix, has_values=False)])
 
-    def items(self) -> ItemsView[K, V]:
-        """Return an unordered list of `(key, value)` pairs by scanning the state store.
+    def values(self, *, prefix: KeyPrefix | None = None) -> ValuesView[V]:
+        """Return a list of values. Like `items`, this scans the state store.
+
+        Args:
+            prefix: Selects keys by their start, as for `items`.
+        """
+        return cast("ValuesView[V]", [value for _, value in self.items(prefix=prefix)])
+
+    def items(self, *, prefix: KeyPrefix | None = None) -> ItemsView[K, V]:
+        """Return a list of `(key, value)` pairs by scanning the state store.
 
         In an agent, the list covers the partition of the current record. Elsewhere it covers the
         committed entries of this worker's partitions. A global table lists all partitions.
+
+        Args:
+            prefix: Reads only the keys that start with this string or these bytes, or whose first
+                members are those of this tuple. They are listed in the order of their encoded form.
+                If the table has several partitions, an agent's prefix must begin with its record's
+                key, as in `f"{key}:"` or `(key,)`. None lists all entries, in no particular order.
         """
         hold = self.held.hold
-        pairs = [(key, hold(key, value)) for key, value in self._iter_items_any_thread()]
+        pairs = [(key, hold(key, value)) for key, value in self._scan(prefix, has_values=True)]
         return cast("ItemsView[K, V]", pairs)
 
     def copy(self) -> dict[K, V]:

@@ -13,7 +13,7 @@ too large for Kafka; see `oversized_entries`.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Container, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from functools import partial
 from itertools import filterfalse, repeat
 from typing import Any
@@ -40,9 +40,9 @@ from onceflow.engine.stores.equal_key_lookup import (
     committed_key_seeker,
 )
 from onceflow.engine.stores.key_placement import KeyPlacement
+from onceflow.engine.stores.partition_scans import ScannedPartition
 from onceflow.engine.stores.window_expiry import (
     ExpiredRows,
-    ExpiringPartition,
     ExpiryScanner,
     WindowCloseTimeStore,
 )
@@ -119,7 +119,7 @@ type ResultSizeCheck = "Callable[[TablePartition, bytes, bytes | None], None]"
 """Raises `RecordTooLarge` if writing a store key and row would cause an oversized join result."""
 
 
-class TablePartition(ExpiringPartition):
+class TablePartition(ScannedPartition):
     """One partition of a table: a write-back cache in front of the state store.
 
     Fields:
@@ -136,6 +136,8 @@ class TablePartition(ExpiringPartition):
             no key has two values in a transaction.
         store_keys: a sorted view of the stored and cached keys.
         dirty: the cache entries that the current transaction changed.
+        changed_entries: an index of ``dirty``; None unless the transaction has scanned the table.
+        counter: is told of each change; None unless the program has counted the entries.
         row_bytes: the size of the encoded values read or written since the cache was last
             cleared.
         saved: the previous contents of the cache entries changed since the rollback point; None
@@ -204,8 +206,10 @@ class TablePartition(ExpiringPartition):
         "by_store_key",
         "cells",
         "changed_bytes",
+        "changed_entries",
         "closed",
         "codec",
+        "counter",
         "dirty",
         "expired",
         "expiry",
@@ -247,6 +251,8 @@ class TablePartition(ExpiringPartition):
         self.head_bytes = BOUNDS_BYTES if codec.windowed else len(self.rows_from or b"")
         self.store_keys = SortedKeyView(store, codec.name, self.by_store_key, self.head_bytes)
         self.dirty: list[TableCacheEntry] = []
+        self.changed_entries = None
+        self.counter = None
         self.changed_bytes = self.row_bytes = 0
         self.saved: dict[TableCacheEntry, tuple[bytes | None, Any, bool]] | None = None
         self.saved_marks: dict[TableCacheEntry, bytes] = {}
@@ -576,6 +582,13 @@ class TablePartition(ExpiringPartition):
             return not (cell.fresh and cell.value is ABSENT)
         return self._read_stored_row(store_key) is not None
 
+    def has_entry(self, store_key: bytes) -> bool:
+        """Return the same as `has_store_key` for a table without windows, but prefetch nothing."""
+        cell = self.by_store_key.get(store_key)
+        if cell is not None:
+            return cell.value is not ABSENT
+        return self.store.get(self.codec.name, store_key) is not None
+
     def get_value(self, key: Any) -> Any:
         """Return the value of ``key`` or ABSENT."""
         cell = self.cell_to_read(key)
@@ -613,6 +626,8 @@ class TablePartition(ExpiringPartition):
         """
         if self.saved is not None:
             self.saved.setdefault(cell, (cell.row, cell.value, cell.fresh))
+        if self.counter is not None:
+            self.counter.note_change(cell)
         cls = value.__class__
         stable = cls in self.codec.stable
         # A number that certainly can be encoded is encoded once, at the seal: integers that fit
@@ -704,6 +719,8 @@ class TablePartition(ExpiringPartition):
         try:
             if self.saved is not None:
                 self.saved.setdefault(cell, (cell.row, cell.value, cell.fresh))
+            if self.counter is not None:
+                self.counter.note_change(cell)
             cell.row, cell.value, cell.fresh = None, content, True
             if not cell.dirty:
                 cell.dirty = True
@@ -788,6 +805,9 @@ class TablePartition(ExpiringPartition):
 
     def on_commit(self) -> None:
         """Mark the pending changes as committed. The entries stay cached, up to a limit."""
+        if self.counter is not None:
+            self.counter.on_commit()
+        self.changed_entries = None
         for cell in self.dirty:
             cell.dirty = False
             if not cell.fresh:
@@ -830,6 +850,9 @@ class TablePartition(ExpiringPartition):
 
     def on_abort(self) -> None:
         """Discard the uncommitted changes and the cache, after the transaction aborts."""
+        if self.counter is not None:
+            self.counter.on_abort(self.dirty)
+        self.changed_entries = None
         self.clear_cache_entries()
         self.dirty.clear()
         self.changed_bytes = 0
@@ -912,45 +935,6 @@ class TablePartition(ExpiringPartition):
         row = self.store.get(self.codec.name, self.find_committed_key(key))
         return ABSENT if row is None else self.codec.decode_value(row)
 
-    def items(self) -> Iterator[tuple[Any, Any]]:
-        """Iterate over the (key, value) pairs, including uncommitted changes."""
-        return self.iter_pairs(self.iter_rows())
-
-    def iter_pairs(self, rows: Iterable[tuple[bytes, bytes, Any]]) -> Iterator[tuple[Any, Any]]:
-        """Yield the decoded key and the value of each row.
-
-        Each row is ``(store key, encoded value, decoded value)``. The encoded value is needed
-        only because it may begin with a hint of the key's Python type.
-        """
-        key_of = self.codec.decode_key
-        return ((key_of(store_key, row), value) for store_key, row, value in rows)
-
-    def iter_committed_rows(
-        self, changed: Container[bytes] = ()
-    ) -> Iterator[tuple[bytes, bytes, Any]]:
-        """Yield (store key, encoded value, value) for each committed entry.
-
-        The keys in ``changed`` are skipped.
-        """
-        codec = self.codec
-        stop = GRACE_KEY if codec.windowed or self.rows_from is not None else None
-        for store_key, row in self.store.scan(codec.name, self.rows_from, stop):
-            if store_key not in changed:
-                yield store_key, row, codec.decode_value(row)
-
-    def iter_rows(self) -> Iterator[tuple[bytes, bytes, Any]]:
-        """Yield ``(store key, encoded value, value)`` per entry, including uncommitted changes.
-
-        An encoded value begins with a hint, usually empty, that records the key's Python type. If
-        an uncommitted value has not been encoded yet, the second item is only that hint.
-        """
-        changed = {cell.store_key: cell for cell in self.dirty}
-        yield from self.iter_committed_rows(changed)
-        for store_key, cell in changed.items():
-            value = cell.value if cell.fresh else self.decode_cell(cell)
-            if value is not ABSENT:
-                yield store_key, cell.row or cell.mark, value
-
 
 def create_rollback_point(part: TablePartition) -> RollbackPoint | None:
     """Create a rollback point of ``part``. Return None if its class supports none."""
@@ -966,11 +950,15 @@ def create_rollback_point(part: TablePartition) -> RollbackPoint | None:
         for cell, mark in marks.items():
             cell.mark = mark
         for cell, before in saved.items():
+            if part.counter is not None:
+                part.counter.note_change(cell)
             cell.row, cell.value, cell.fresh = before
         part.on_roll_back(saved)
         for cell in part.dirty[dirty:]:
             cell.dirty = False
         del part.dirty[dirty:]
+        if (changed := part.changed_entries) is not None:
+            changed.indexed = min(changed.indexed, dirty)
         part.changed_bytes, part.stream_time = changed_bytes, stream_time
         return True
 

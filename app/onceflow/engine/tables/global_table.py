@@ -22,7 +22,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from functools import cached_property, partial
-from typing import Any, cast
+from heapq import merge
+from itertools import chain
+from operator import itemgetter
+from typing import Any
 
 from faust.tables.globaltable import GlobalTable as FaustGlobalTable
 from faust.types import AppT
@@ -33,11 +36,14 @@ from onceflow.engine.execution.cross_thread_calls import WrongThreadError, calla
 from onceflow.engine.execution.record_event import RecordEvent, current_record
 from onceflow.engine.stores.cache_entry import ABSENT
 from onceflow.engine.stores.codec_protocol import find_equal_store_key
+from onceflow.engine.stores.entry_counts import GlobalCounter
 from onceflow.engine.stores.global_table_replica import (
     GlobalTableReplica,
     ReplicaSpec,
     get_replica_manager,
 )
+from onceflow.engine.stores.key_placement import PREFIX_REMEDY, describe_scan
+from onceflow.engine.stores.partition_scans import RowSelection
 from onceflow.engine.stores.table_partition import TablePartition
 from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
 from onceflow.engine.tables.table import Table
@@ -45,6 +51,7 @@ from onceflow.engine.topology.dataflow_graph import get_dataflow_graph
 from onceflow.observe.diagnostic_kinds import DiagnosticKind
 from onceflow.serialization.stored_value import extract_type_hint
 from onceflow.serialization.tables.key_equality import KeyEncodingCount
+from onceflow.serialization.tables.key_prefixes import KeyPrefix
 from onceflow.state.restore import StoreKeyLayout
 from onceflow.state.window_key_codec import BOUNDS_BYTES
 
@@ -78,6 +85,7 @@ class ReplicatedTable(Table[K, V]):
         super().__init__(app, **options)
         self._replicas = get_replica_manager(app).by_table
         self._own_codec: Any = None
+        self._counter: GlobalCounter | None = None
 
     @property
     def replica_spec(self) -> ReplicaSpec:
@@ -139,21 +147,31 @@ class ReplicatedTable(Table[K, V]):
         ) and not self.context.diagnostics.is_silenced(_SCAN, self.name):
             self.placement.check(part.get_written_key(key), is_write=False)
 
-    def check_replicated_scan(self) -> None:
-        """Refuse a record's scan, if the records of several partitions write this table."""
+    def check_scan(self, prefix: KeyPrefix | None = None) -> None:
+        """Refuse a record's scan, if the records of other partitions write the scanned keys."""
+        if self.indexed_table is not None:
+            self.indexed_table.check_scan()
+            return
         if self.placement is None or self.materialized_topics:
             return
-        if self.writing_topics or self._writers:
-            self.context.diagnostics.refuse(
-                _SCAN,
-                table=self.name,
-                meaning=f"the code uses all entries of the global table {self.name}, but its "
-                f"{self.partition_count} partitions are written independently, so it would miss "
-                "earlier changes and see later ones",
-                action="declare the table with partitions=1, and repartition each stream that "
-                "uses it with group_by(..., partitions=1). If the table has entries, also give it "
-                "a new name. For reference data, let the table follow() a topic instead",
-            )
+        # The members of one global set can belong to the records of any partition.
+        has_remedy = prefix is not None and self.layout not in _SET_LAYOUTS
+        if not (self.writing_topics or self._writers) or (
+            prefix is not None and has_remedy and self.placement.check_prefix(prefix)
+        ):
+            return
+        self.context.diagnostics.refuse(
+            _SCAN,
+            table=self.name,
+            meaning=f"the code uses {describe_scan(f'the global table {self.name}', prefix)}, but "
+            f"its {self.partition_count} partitions are written independently, so it would miss "
+            "earlier changes and see later ones",
+            action=f"{PREFIX_REMEDY}. Or "
+            * has_remedy
+            + "declare the table with partitions=1, and repartition each stream that "
+            "uses it with group_by(..., partitions=1). If the table has entries, also give it "
+            "a new name. For reference data, let the table follow() a topic instead",
+        )
 
     def _find_in_local_partitions(self, part: TablePartition, key: Any) -> Any:
         """Look up a key in this worker's partitions other than ``part``.
@@ -202,36 +220,65 @@ class ReplicatedTable(Table[K, V]):
         seek = partial(replica.first_key, skipped=self.parts)
         return find_equal_store_key(codec, key, head, seek, get_type_hint)
 
-    def _iter_items(self) -> Iterator[tuple[Any, Any]]:
-        if self.part_for_read() is not None:
-            scanned = self if self.indexed_table is None else self.indexed_table
-            cast("ReplicatedTable[K, V]", scanned).check_replicated_scan()
-        codec = self.shared_codec
-        seen: set[bytes] = set()
-        for store_key, row, value in self._iter_all_rows():
-            if store_key not in seen:
-                seen.add(store_key)
-                yield codec.decode_key(store_key, row), value
+    def _iter_items(self, selection: RowSelection) -> Iterator[tuple[Any, Any]]:
+        decode_key = self.shared_codec.decode_key
+        for store_key, row, value in self._iter_all_rows(selection):
+            yield decode_key(store_key, row), value
 
-    def _iter_all_rows(self) -> Iterator[tuple[bytes, bytes, Any]]:
+    def _iter_all_rows(self, selection: RowSelection) -> Iterator[tuple[bytes, bytes, Any]]:
         """Yield (store key, encoded value, value) for the entries of all partitions.
 
-        The current record's partition comes first, then this worker's other partitions, then the
-        replica.
+        If several have a key, the current record's partition comes first, then this worker's other
+        partitions, then the replica.
         """
         part = self.part_for_read()
-        own = list(self.parts.values())
-        if part is None:
-            for each in own:
-                for store_key, row in each.store.scan(self.name):
-                    yield store_key, row, each.codec.decode_value(row)
-        else:
-            for each in sorted(own, key=lambda one: one is not part):
-                yield from each.iter_rows()
+        scans = [
+            each.iter_committed_rows(selection) if part is None else each.iter_rows(selection)
+            for each in sorted(self.parts.values(), key=lambda one: one is not part)
+        ]
+        if (replica := self.replica) is not None:
+            others = [number for number in replica.numbers if number not in self.parts]
+            scans += [self._iter_replica_rows(replica, number, selection) for number in others]
+        seen: set[bytes] = set()
+        for row in chain(*scans) if selection.ranges is None else merge(*scans, key=itemgetter(0)):
+            if row[0] not in seen:
+                seen.add(row[0])
+                yield row
+
+    def _iter_replica_rows(
+        self, replica: GlobalTableReplica, number: int, selection: RowSelection
+    ) -> Iterator[tuple[bytes, bytes, Any]]:
+        decode = self.shared_codec.decode_value
+        for start, stop in [(None, None)] if selection.ranges is None else selection.ranges:
+            for store_key, row in replica.store.scan(str(number), start, stop):
+                yield store_key, row, decode(row) if selection.has_values else None
+
+    def _look_up_count(self, part: TablePartition | None) -> int | None:
+        if part is None or not part.is_plain:
+            return None
+        if self._counter is None or self._counter.replica is not self.replica:
+            count = sum(1 for _ in self._iter_all_rows(RowSelection(has_values=False)))
+            self._counter = GlobalCounter(self.parts, self.replica, count)
+            self._attach_counter()
+        return self._counter.count()
+
+    def forget_count(self) -> None:
+        self._counter = None
+        self._attach_counter()
+
+    def _attach_counter(self) -> None:
+        for part in self.parts.values():
+            part.counter = self._counter
         if self.replica is not None:
-            decode = self.shared_codec.decode_value
-            for store_key, row in self.replica.scan(self.parts):
-                yield store_key, row, decode(row)
+            self.replica.counter = self._counter
+
+    def open_part(self, number: int, store: Any) -> TablePartition:
+        self.forget_count()
+        return super().open_part(number, store)
+
+    def close_part(self, number: int) -> None:
+        self.forget_count()
+        super().close_part(number)
 
     @callable_from_any_thread
     def __setitem__(self, key: Any, value: Any) -> None:

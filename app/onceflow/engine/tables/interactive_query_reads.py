@@ -29,6 +29,7 @@ from onceflow.engine.tables.store_overlay import StoreOverlay
 from onceflow.environment import env
 from onceflow.kafka.partitioner import partition_for
 from onceflow.limits import STATE_ROWS_SCANNED_MAX
+from onceflow.serialization.tables.key_prefixes import find_prefix_end
 from onceflow.state.restore import StoreKeyLayout
 from onceflow.state.set_table_codec import build_set_key_range_end
 from onceflow.state.task_store import TaskStore
@@ -204,7 +205,7 @@ def _scan_candidate_rows(
         yield from store.scan(family, max(start, decoder.rows_from))
         return
     for prefix in sorted(row_filter.prefixes):
-        yield from store.scan(family, max(start, prefix), _prefix_upper_bound(prefix))
+        yield from store.scan(family, max(start, prefix), find_prefix_end(prefix))
 
 
 def _look_up_candidate_rows(
@@ -244,13 +245,7 @@ def _iter_window_bounds(
         if found is None or (stop is not None and found >= stop):
             return
         yield found[:length]
-        at = _prefix_upper_bound(found[:length])
-
-
-def _prefix_upper_bound(prefix: bytes) -> bytes | None:
-    """Return the first key after all keys with this prefix, or None if there is none."""
-    stripped = prefix.rstrip(b"\xff")
-    return stripped[:-1] + bytes([stripped[-1] + 1]) if stripped else None
+        at = find_prefix_end(found[:length])
 
 
 def has_keys_in_wrong_partition(

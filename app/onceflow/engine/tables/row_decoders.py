@@ -494,16 +494,6 @@ def iter_key_encodings(text: str) -> Iterator[bytes]:
         yield encode_plain_json(read_json(text))
 
 
-def prefix_encodings(text: str) -> tuple[bytes, ...]:
-    """Return the possible stored forms of the key prefix ``text``.
-
-    A key may be stored as raw bytes, as a JSON string, or as a JSON string in Faust's
-    notation for bytes. So ``an`` gives three prefixes: ``an``, ``"an`` and ``"b'an``.
-    """
-    raw = text.encode(errors="surrogateescape")  # it need not be UTF-8
-    return raw, encode_plain_json(text)[:-1], orjson.dumps(str(raw)[:-1])[:-1]
-
-
 def decode_for_display(raw: bytes | None, *, is_json: bool) -> Any:
     """Decode stored bytes for display: as JSON, as text, or as ``{"hex": digits}``.
 

@@ -28,13 +28,15 @@ from onceflow.engine.serde.table_codec import UnwindowedTableCodec
 from onceflow.engine.stores.cache_entry import ABSENT, TableCacheEntry
 from onceflow.engine.stores.changelog_flush import PartitionRowChanges
 from onceflow.engine.stores.equal_key_lookup import (
+    END,
     Seek,
     committed_key_seeker,
     has_same_quote_count,
     iter_equal_keys,
     iter_equal_set_prefixes,
 )
-from onceflow.engine.stores.table_base import TableKindBehavior
+from onceflow.engine.stores.partition_scans import RowSelection
+from onceflow.engine.stores.table_base import StoredTable, TableKindBehavior
 from onceflow.engine.stores.table_partition import CACHED_CELLS_MAX, TablePartition
 from onceflow.engine.tables.global_table import ReplicatedTable
 from onceflow.engine.tables.table import Table
@@ -48,6 +50,7 @@ from onceflow.state.set_table_codec import (
     PRESENT,
     build_set_key_prefix,
     build_set_key_range_end,
+    encode_key_length,
     encode_operation_key,
     quote_raw_bytes,
     split_member_key,
@@ -620,9 +623,20 @@ class _SetTable(Table[K, Any], Generic[K, V]):
         self.note_missed_lookup(key, has_cell=False)
         return False
 
-    def _iter_items(self) -> Iterator[tuple[Any, Any]]:
+    def _iter_store_prefixes(self, forms: Iterable[bytes]) -> Iterator[bytes]:
+        """A store key begins with the length of the set's key, so each length has its own range."""
+        seeks = [part.store_keys.seek for part in self.parts.values()]
+        if isinstance(self, ReplicatedTable) and self.replica is not None:
+            seeks.append(partial(self.replica.first_key, skipped=self.parts))
+        length = 0
+        while found := [*filter(None, (seek(encode_key_length(length), END) for seek in seeks))]:
+            length = len(split_member_key(min(found), windowed=False)[1])
+            yield from (encode_key_length(length) + each for each in forms if len(each) <= length)
+            length += 1
+
+    def _iter_items(self, selection: RowSelection) -> Iterator[tuple[Any, Any]]:
         seen: set[Any] = set()
-        for (key, _), _ in super()._iter_items():
+        for (key, _), _ in super()._iter_items(selection):
             if key not in seen:
                 seen.add(key)
                 yield key, TableBackedSet(self, key)
@@ -657,7 +671,7 @@ class _SetTable(Table[K, Any], Generic[K, V]):
     def clear(self) -> None:
         """Empty all sets in the partition of the current record."""
         part = self.part_for_write()
-        self.check_scan()
+        StoredTable.check_scan(self)  # A global table clears only one partition too.
         for key, _ in list(part.items()):
             part.delete(part.cell_to_write(key))
 

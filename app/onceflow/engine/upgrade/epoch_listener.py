@@ -391,6 +391,9 @@ class ShadowEpochListener(EpochListener):
             if table.name in self._upgrade.plan.shared_reads:
                 with self.store_failures.abandon_if_damaged():
                     self.tasks.reopen_tables({table.name}, table.rows)
+        if self._copied:
+            for each in self.state_registry.list_tables():
+                each.forget_count()
         self._published = self._publishing or self._published
         self._copied, self._publishing = [], []
 

@@ -6,7 +6,8 @@ import operator
 
 import onceflow
 from harness.commands.in_memory import RestartableApp, read_table_entries, topic
-from onceflow.engine.tables.row_decoders import RowFilter, iter_key_encodings, prefix_encodings
+from onceflow.engine.tables.row_decoders import RowFilter, iter_key_encodings
+from onceflow.serialization.tables.key_prefixes import prefix_encodings
 
 
 def tables(app):

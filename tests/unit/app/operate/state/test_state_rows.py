@@ -29,11 +29,11 @@ from onceflow.engine.tables.row_decoders import (
     WindowBounds,
     decode_for_display,
     iter_key_encodings,
-    prefix_encodings,
     row_sort_key,
 )
 from onceflow.errors import DeserializationError
 from onceflow.operate.state.changelog_entries import fold_changelog_to_rows
+from onceflow.serialization.tables.key_prefixes import prefix_encodings
 from onceflow.state import versioned_table_codec
 from onceflow.state.restore import StoreKeyLayout
 from onceflow.state.timer_codec import ROWS_FROM, pack_timer_or_session_row
