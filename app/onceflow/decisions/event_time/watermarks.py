@@ -418,6 +418,16 @@ class InputWatermark(Struct, frozen=True):
             peer_delay_ms if self.watermark_ms is None else self.delay_ms
         )
 
+    def is_steadily_idle(self, now_ms: int, idle_timeout: PartitionIdleTimeout) -> bool:
+        """Return whether the partition is idle, and an outdated watermark can only delay tables.
+
+        That is not so when its timeout has just ended: tables would ignore it, and follow other
+        idle partitions, instead of its advancing watermark.
+        """
+        return self.idle_since_ms is not None and (
+            self.has_advanced_while_idle or self.is_holding_back(now_ms, idle_timeout, 0)
+        )
+
     def _idle_duration_ms(self, now_ms: int, idle_timeout: PartitionIdleTimeout) -> int:
         """Return how long the partition has been idle.
 
@@ -611,14 +621,16 @@ class WatermarkState:
     ) -> WatermarkState:
         """Return the task's watermarks as they will be after a transaction (epoch).
 
-        ``progress`` says how far each input partition advanced in that transaction. The caller
-        must not use the result until the transaction has committed.
+        ``progress`` says how far each input partition advanced in that transaction. An input
+        without an entry keeps its watermark. The caller must not use the result until the
+        transaction has committed.
         """
-        inputs = {
-            partition: watermark.after_epoch(
-                progress[partition], now_ms, idle_timeout(partition.topic)
+        inputs = {**self.inputs} | {
+            partition: self.inputs[partition].after_epoch(
+                own, now_ms, idle_timeout(partition.topic)
             )
-            for partition, watermark in self.inputs.items()
+            for partition, own in progress.items()
+            if partition in self.inputs
         }
         reached = {
             each: reached_ms

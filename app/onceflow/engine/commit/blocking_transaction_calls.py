@@ -221,9 +221,10 @@ class KafkaTransactionRunner:
         pending = self.inbox.machine.pending_transaction
         has_records = pending is not None and pending.kind is TransactionPurpose.RECORDS
         # This comes first, because the client retries the offsets of a deleted topic for long.
-        if self.context.topology.matched_ids and not await self.patterns.confirm_topics(
-            effect.commit_epoch, has_records=has_records
-        ):
+        described = await self.patterns.confirm_topics(
+            effect.commit_epoch, effect.offsets, has_records=has_records
+        )
+        if described is None:
             return ev.SendFailed(effect.commit_epoch, ev.SendFailureKind.ABORTABLE)
         is_claim = pending is not None and pending.kind is TransactionPurpose.CLAIM
         if is_claim and (report := self.context.upgrade.withdraw_report()):
@@ -243,7 +244,7 @@ class KafkaTransactionRunner:
         )
         if has_records and self.growth.guards_commits:
             try:  # This takes one round trip, while the offsets take two.
-                calls.is_confirmed = await self.growth.confirm_counts()
+                calls.is_confirmed = await self.growth.confirm_counts(described)
             except asyncio.CancelledError:
                 sent.cancel()
                 raise

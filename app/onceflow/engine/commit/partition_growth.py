@@ -152,11 +152,14 @@ class PartitionGrowthGuard:
     def _waits_for_all_partitions(self) -> bool:
         return self._topology.has_event_time or bool(self.dependence.graph.polled_topics)
 
-    async def confirm_counts(self) -> bool:
-        """Return whether the partition counts allow the sealed epoch to commit."""
+    async def confirm_counts(self, described: Mapping[str, TopicDescription]) -> bool:
+        """Return whether the partition counts allow the sealed epoch to commit.
+
+        ``described`` has the topics that were already described since the epoch was sealed.
+        """
         try:
             if self._exit is None:
-                await asyncio.wait_for(self.check_counts(), _CONFIRM_S_MAX)
+                await asyncio.wait_for(self.check_counts(described), _CONFIRM_S_MAX)
         except (TimeoutError, OnceflowError) as error:
             # The periodic check of the topics stops the worker if the cause is permanent.
             cause = str(error) or "Kafka did not respond"
@@ -168,11 +171,13 @@ class PartitionGrowthGuard:
         needs_counts = self._waits_for_all_partitions or self._has_forwarded
         return self._exit is None and not (self._grown and needs_counts)
 
-    async def check_counts(self) -> None:
+    async def check_counts(self, described: Mapping[str, TopicDescription] | None = None) -> None:
         """Ask Kafka for the partition counts of the inputs, and react to a growth."""
         known = self._backup.topics
         names = [each for each in self._topology.partition_counts if each in known]
-        found = await self._clients.admin.fetch_current_topics(names)
+        found = {name: described[name] for name in names if described and name in described}
+        if len(found) < len(names):
+            found |= await self._clients.admin.fetch_current_topics({*names} - found.keys())
         for name in names:
             if name not in found or not is_same_topic(known[name].topic_id, found[name].topic_id):
                 raise Unreachable(f"the brokers do not report the topic {name} with its known id")

@@ -248,25 +248,44 @@ class PatternWatcher:
 
     # -- commits and takeovers --
 
-    async def _find_missing_topic(self) -> str:
-        """Return a topic that the brokers do not report with its known id, or ""."""
-        ids, ends = self._topology.matched_ids, self.progress.get_ends()
-        known = {name: ids[name] for name in self.resolver.joined.keys() & ids.keys()}
-        found = await self._clients.admin.fetch_current_topics(known) if known else {}
+    async def _describe_joined(
+        self, offsets: Collection[Partition] | None = None
+    ) -> tuple[dict[str, TopicDescription], str]:
+        """Describe the joined topics, and also return one that lacks its known id, or "".
+
+        With ``offsets``, leave out the other topics that are committed to their ends.
+        """
+        ids = {**self._topology.matched_ids}
+        ends = self.progress.get_ends()
+        names = self.resolver.joined.keys() & ids.keys()
+        if offsets is not None:
+            committed = self._membership.inbox.machine.committed_offsets
+            unread = [each for each, end in ends.items() if end > committed[each]]
+            names &= {each.topic for each in [*offsets, *unread]}
+            ends = {each: end for each, end in ends.items() if each.topic in names}
+        found = await self._clients.admin.fetch_current_topics(names) if names else {}
         gone = [
             name
-            for name, topic_id in sorted(known.items())
-            if name not in found or not is_same_topic(found[name].topic_id, topic_id)
+            for name in sorted(names)
+            if name not in found or not is_same_topic(found[name].topic_id, ids[name])
         ]
         self.progress.accept_ends(ends, gone, found)
-        return gone[0] if gone else ""
+        return found, gone[0] if gone else ""
 
-    async def confirm_topics(self, epoch: int, *, has_records: bool) -> bool:
-        """Return whether the topics still exist, so that a transaction may send its offsets."""
+    async def confirm_topics(
+        self, epoch: int, offsets: Collection[Partition], *, has_records: bool
+    ) -> dict[str, TopicDescription] | None:
+        """Return the described topics, or None if a transaction must not send its ``offsets``.
+
+        Idle topics are described only if the commit needs their partition counts anyway.
+        """
+        if not self._topology.matched_ids:
+            return {}
         try:
-            name = await asyncio.wait_for(self._find_missing_topic(), SEND_OFFSETS_S_MAX)
+            describe = self._describe_joined(None if self.growth.guards_commits else offsets)
+            found, name = await asyncio.wait_for(describe, SEND_OFFSETS_S_MAX)
             if not name:
-                return True
+                return found
             cause = f"the brokers do not report the topic {name} with its known id"
             if not has_records:  # A release or claim would be repeated until its timeout.
                 self._abandon_partitions(())
@@ -275,7 +294,7 @@ class PatternWatcher:
         failure = Unreachable(f"The topics of a pattern could not be confirmed: {cause}")
         self._context.transient_errors.record(failure)
         log.warning(LogEvent.EPOCH_ABORTED, commit_epoch=epoch, error=str(failure))
-        return False
+        return None
 
     async def abandon_if_markers_are_deleted(self, partitions: frozenset[Partition]) -> None:
         """Give up all partitions if those of a deleted topic cannot show a commit's outcome."""
@@ -300,7 +319,8 @@ class PatternWatcher:
         if not (own := [each for each in partitions if each.topic in ids]):
             return frozenset()
         metadata = await self._backup.read_metadata()
-        if name := await self._find_missing_topic():
+        _, name = await self._describe_joined()
+        if name:
             raise Unreachable(f"The topic {name} was deleted during a takeover, which starts again")
         backups = {each: at for each in own if (at := metadata.get(kinds.POSITION, each))}
         return frozenset(

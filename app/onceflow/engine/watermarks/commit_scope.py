@@ -5,20 +5,26 @@ left. Any other task keeps its watermarks, which can only delay its results. Its
 on the clock and on the polls of the sources alone, so a *sweep* visits all tasks about once a
 second, as an idle worker does. Features whose tasks affect each other within an epoch make every
 commit a sweep.
+
+The same holds within a task. Between sweeps, its idle inputs keep their watermarks, so the commit
+neither computes nor writes them.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Final
 
 from onceflow.engine.stores.window_expiry import ExpiryTimeSource
 from onceflow.environment import env
+from onceflow.ids import Offset, Partition
 
 if TYPE_CHECKING:
     from onceflow.decisions.dataflow import Dataflow
-    from onceflow.decisions.event_time.watermarks import WatermarkState
+    from onceflow.decisions.event_time.watermarks import InputWatermark, WatermarkState
     from onceflow.engine.context.worker_context import WorkerContext
     from onceflow.engine.execution.consumer_lag_tracker import ReadProgress
+    from onceflow.engine.execution.input_partition import InputPartition
     from onceflow.engine.stores.task import OpenTasks, Task
     from onceflow.engine.watermarks.state_registry_protocol import EventTimeStateView
 
@@ -93,6 +99,27 @@ class CommitScope:
             ]
         )
         self._context.visited_numbers = numbers
+
+    def find_unchanged_inputs(
+        self,
+        task: Task,
+        offsets: Mapping[Partition, Offset],
+        is_steady: Callable[[InputPartition, InputWatermark], bool],
+    ) -> set[Partition]:
+        """Return the inputs of a visited task that keep their watermarks in this epoch."""
+        if self.is_sweep:
+            return set()
+        inputs = self._progress.inputs
+        unchanged = set[Partition]()
+        for partition, watermark in task.watermarks.inputs.items():
+            if watermark.follows_upstream:
+                continue
+            at = inputs[partition]
+            if not self._progress.is_caught_up(at, offsets[partition]):
+                return set()  # Its backlog may hold back the inputs that it is merged with.
+            if at not in inputs.busy and is_steady(at, watermark):
+                unchanged.add(partition)
+        return unchanged
 
     def finish(self, flow: Dataflow) -> list[Task]:
         """End the epoch's scope, and return the tasks whose watermarks may have changed."""

@@ -46,6 +46,7 @@ from onceflow.engine.watermarks.history_readers import iter_reader_times_ms
 from onceflow.engine.watermarks.idle_mode import IDLE_PROPAGATION_MS, IdleMode
 from onceflow.engine.watermarks.idle_timeout import get_inherited_idle_timeout
 from onceflow.engine.watermarks.late_record_warnings import LateRecordWarner
+from onceflow.engine.watermarks.merged_backlogs import hold_idle_inputs_for_merges
 from onceflow.engine.watermarks.per_record_watermarks import UNKNOWN_MS
 from onceflow.engine.watermarks.stage_waits import (
     derive_table_watermark_ms,
@@ -479,19 +480,28 @@ class TaskWatermarks(EpochListener):
         self._late_warner.warn_if_late_due_to_idleness(now_ms)
         self._is_pending = True
         self._fed_tables.clear()
-        get_timeout, merges = cache(self.get_idle_timeout), self._graph.order.merges
+        get_timeout = cache(self.get_idle_timeout)
+
+        def is_steady(at: InputPartition, watermark: InputWatermark) -> bool:
+            return (
+                at.withheld_ms is None
+                and watermark.is_steadily_idle(now_ms, get_timeout(at.partition.topic))
+                and self.is_watermark_record_driven(at)
+            )
+
         for task, tables in self._map_fed_tables(timed).items():
             task.has_backlog, task.paused_due_topics, watermarks = False, None, task.watermarks
             if watermarks.inputs.keys() <= offsets.keys():
+                unchanged = self.scope.find_unchanged_inputs(task, offsets, is_steady)
                 progress = {
                     p: self._compute_partition_progress(p, at, offsets[p], limit_ms, get_timeout)
                     for p, at in watermarks.inputs.items()
+                    if p not in unchanged
                 }
                 feeds = {each.feeds for each in tables if task.id.number in each.table.parts}
                 self.upstream.scans.limit_inputs(progress, feeds)
                 task.sender_limits_ms = {p: at.limit_ms for p, at in progress.items()}
-                if merges:
-                    self._hold_idle_inputs_for_merges(watermarks, progress)
+                hold_idle_inputs_for_merges(self._graph, watermarks, progress)
                 after = watermarks
                 if (recorded := self.context.mode.recorded_watermarks) is not None:
                     after = replace(watermarks, table_watermarks=recorded(task.id, feeds))
@@ -530,25 +540,6 @@ class TaskWatermarks(EpochListener):
             task.pending = task.read.with_final_watermarks(
                 {each: self.final.cap_ms(each, at_ms) for each, at_ms in limits_ms.items()}
             )
-
-    def _hold_idle_inputs_for_merges(
-        self, watermarks: WatermarkState, progress: dict[Partition, Progress]
-    ) -> None:
-        """Keep an idle input's watermark from passing the backlog of one that it is merged with.
-
-        The other input may read what a callback writes, without feeding the callback's table.
-        """
-        merges, inputs = self._graph.order.merges, watermarks.inputs
-        for partition, own in [*progress.items()]:
-            peers = {Partition(e.topic, partition.number) for e in merges.get(partition.topic, ())}
-            behind_ms = [
-                inputs[each].watermark_ms or 0
-                for each in peers & inputs.keys()
-                if each.topic not in self._graph.origins and not progress[each].is_caught_up
-            ]
-            if behind_ms and own.is_caught_up and own.latest_ms is own.limit_ms is None:
-                limit_ms = max(min(behind_ms), inputs[partition].base_ms or 0)
-                progress[partition] = own._replace(limit_ms=limit_ms)
 
     def adopt_watermarks(self, watermarks: Mapping[Partition, tuple[int, int | None]]) -> bool:
         """Advance the standby's watermarks to those of the active version (blue/green upgrade).
