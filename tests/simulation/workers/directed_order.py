@@ -130,6 +130,58 @@ def order_changes_with_records_in_flight(simulation: Simulation) -> None:
     _expect(simulation, [each for each in found if each[0] in settled], _list_links(settled))
 
 
+def _make_live_app(unavailable: set[int]) -> Any:
+    """Return an app like `_make_chain_app`, whose only intermediate topic is a repartition."""
+    app, _, usage, _, out = _create_app()
+    latest = app.Table("latest", default=lambda: -1)
+
+    def get_account(number: int) -> str:
+        if number in unavailable:
+            raise ConnectionError(number)
+        return _get_account(number)
+
+    @app.agent(usage, on_error="wait")
+    async def link(stream):
+        async for account, number in stream.group_by(get_account, name="account").items():
+            await out.send(value=[number, latest[account]])
+            latest[account] = number
+
+    return app
+
+
+def live_order_in_own_sources(simulation: Simulation) -> None:
+    """One worker owns all sources of live input, until it fails or a second one joins."""
+    rng = simulation.scheduler.get_random("program")
+    numbers = range(6 * STEPS)
+    unavailable: set[int] = set()
+    simulation.kafka.create_topic("usage", 5)
+    simulation.kafka.create_topic("out", 2)
+    first, second = [simulation.add_worker(lambda: _make_live_app(unavailable)) for _ in range(2)]
+    first.start()
+    fault = rng.choice(("restart", "join", "freeze"))
+    fault_at = rng.choice(numbers[3 * STEPS :])
+    for number in numbers:
+        if number % STEPS == 0:
+            _wait_for_outputs(simulation, min(number, fault_at // STEPS * STEPS))
+            unavailable.add(number + rng.randrange(STEPS // 2))
+        simulation.kafka.append("usage", None, b"%d" % number, partition=rng.randrange(5))
+        simulation.sleep(rng.choice((0.002, 0.01, 0.05)))
+        if number % STEPS == STEPS - 1:
+            unavailable.clear()
+        if number == fault_at and fault == "restart":
+            first.kill()
+            first.start()
+        elif number == fault_at:
+            second.start()
+            if fault == "freeze":
+                first.pause()
+    if fault == "freeze":
+        simulation.sleep(rng.choice((1, 60)))
+        first.resume()
+    _wait_for_outputs(simulation, len(numbers))
+    _expect(simulation, _read_outputs(simulation), _list_links(numbers))
+
+
 def _make_quota_app(table_options: dict[str, Any]) -> Any:
     app, changes, usage, rated, out = _create_app()
     plans = app.Table("plans", **table_options).follow(changes)
@@ -195,6 +247,7 @@ ORDER_SCENARIOS = {
     for each in (
         order_behind_a_blocked_source,
         order_changes_with_records_in_flight,
+        live_order_in_own_sources,
         followed_topic_with_a_second_reader,
     )
 }

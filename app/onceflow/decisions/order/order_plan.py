@@ -469,6 +469,19 @@ class OrderPlan:
         merge = self.merges.get(topic, ())
         return merge if (topic, agent) in merge else (topic, agent)
 
+    @cached_property
+    def look_ahead_topics(self) -> frozenset[str]:
+        """The sorted repartition topics that wait only for lag, and that no callback writes to.
+
+        No record there sorts before its input, unlike the output of a timer.
+        """
+        return frozenset(
+            topic
+            for topic in self.sorted_topics - self.sorted_streams
+            if self.has_event_time_keys(topic)
+            and self._callback_topics.isdisjoint(self._find_repartitions([topic]))
+        )
+
     def has_event_time_keys(self, topic: str) -> bool:
         """Return whether a topic is input, or is sorted by the event times of its own records.
 

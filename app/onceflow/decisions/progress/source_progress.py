@@ -8,6 +8,8 @@ answer with rising bounds. An input partition holds the bound at its watermark
 - while its watermark is advancing but still behind the time of the poll. Its producer may just be
   slower than the others.
 
+If a worker has read the uncommitted records itself, it can raise the bound to the oldest of them.
+
 A partition without lag and without new records holds nothing back. Windows are not affected by
 that: a wrong guess would drop their records, so they keep their own idle timeout.
 
@@ -80,6 +82,7 @@ class SourceProgress:
     Attributes:
         bounds: The input that has passed through all sources.
         slowest: The first partition on the way that holds a bound back.
+        snapshots: The result of the last poll.
     """
 
     def __init__(self, upstream: Upstream, quiet_s: Callable[[str], float]) -> None:
@@ -88,7 +91,9 @@ class SourceProgress:
         self.slowest: Partition | None = None
         self._quiet_s = quiet_s
         self._stages = {e: _Stage() for e in TopologicalSorter(upstream.sources).static_order()}
-        self._snapshots: Mapping[Partition, PartitionSnapshot] = {}
+        self.snapshots: Mapping[Partition, PartitionSnapshot] = {}
+        self._poll: Poll
+        self._oldest_ms: Mapping[Partition, int] = {}
         self._history: dict[Partition, list[tuple[int, int]]] = {e: [] for e in upstream.inputs}
         """Pairs of a watermark and an offset that each input partition has committed."""
         self._advanced_s: dict[Partition, float] = {}
@@ -96,6 +101,13 @@ class SourceProgress:
     def add_poll(self, poll: Poll, snapshots: Mapping[Partition, PartitionSnapshot]) -> None:
         """Raise ``bounds``. Their records lie before the end offsets of this poll."""
         self._note_advances(poll, snapshots)
+        self._poll = poll
+        self.add_oldest_times({})
+
+    def add_oldest_times(self, oldest_ms: Mapping[Partition, int]) -> None:
+        """Raise ``bounds`` by the oldest times of the records that the last poll has found."""
+        poll, snapshots = self._poll, self.snapshots
+        self._oldest_ms = oldest_ms
         self.slowest = None
         for topic, stage in self._stages.items():
             ends = {each: snapshots[each].end for each in self.upstream.partitions[topic]}
@@ -114,7 +126,7 @@ class SourceProgress:
 
     def _note_advances(self, poll: Poll, snapshots: Mapping[Partition, PartitionSnapshot]) -> None:
         for source, history in self._history.items():
-            now, before = snapshots[source], self._snapshots.get(source)
+            now, before = snapshots[source], self.snapshots.get(source)
             if now.watermark_ms is not None and (
                 before is None
                 or (before.offset != now.offset and before.watermark_ms != now.watermark_ms)
@@ -125,12 +137,12 @@ class SourceProgress:
                 self._advanced_s[source] = poll.at_s - waited_s
                 history.append((now.watermark_ms, now.offset))
                 thin_out(history)
-        self._snapshots = snapshots
+        self.snapshots = snapshots
 
     def _answer(self, question: _Question, now_s: float) -> Bound | None:
         poll, wanted = question.wanted
         key, slowest = min(
-            (self._get_bound(each, end, poll, now_s), each) for each, end in question.ends.items()
+            [(self._get_bound(each, end, poll, now_s), each) for each, end in question.ends.items()]
         )
         if key < wanted:
             self.slowest = self.slowest or slowest
@@ -140,7 +152,7 @@ class SourceProgress:
         return Bound(poll, question.reached)
 
     def _get_bound(self, partition: Partition, end: int, poll: Poll, now_s: float) -> bytes:
-        at = self._snapshots[partition]
+        at = self.snapshots[partition]
         end = min(end, at.end)  # Kafka can lose the end of a log.
         if at.sort is not None and partition not in self._history:
             return at.sort.get_done_bound(end)
@@ -149,11 +161,16 @@ class SourceProgress:
         is_quiet = now_s - self._advanced_s.get(partition, 0) >= self._quiet_s(partition.topic)
         if at.offset >= end and (is_quiet or at.watermark_ms >= poll.wall_ms):
             return LAST_KEY
-        return pack_sort_key(at.watermark_ms, get_source_id(partition), max(0, at.offset))
+        at_ms = max(at.watermark_ms, self._oldest_ms.get(partition, 0))
+        return pack_sort_key(at_ms, get_source_id(partition), max(0, at.offset))
+
+    def find_lagging_inputs(self) -> dict[Partition, PartitionSnapshot]:
+        """Return the input partitions in which the last poll has found uncommitted records."""
+        return {e: at for e in self._history if (at := self.snapshots[e]).offset < at.end}
 
     def find_sources_ahead(self, records_max: int) -> set[Partition]:
         """Return the sources that are more than ``records_max`` ahead of the slowest with lag."""
-        sources = {each: self._snapshots[each] for each in self._history}
+        sources = {each: self.snapshots[each] for each in self._history}
         lagging_ms = [at.watermark_ms or 0 for at in sources.values() if at.offset < at.end]
         if not lagging_ms:
             return set()

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict, deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from enum import Enum, auto
 from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
@@ -170,10 +170,20 @@ class ProgressTracker:
             if target not in self.sources or self.sources[target].upstream != upstream:
                 self.sources[target] = SourceProgress(upstream, partial(quiet_s, target))
             self.sources[target].add_poll(poll, snapshots)
+        self._queue_bounds(targets)
+
+    def add_oldest_times(self, oldest_ms: Mapping[Target, Mapping[Partition, int]]) -> None:
+        """Take the oldest event times of the input that the last polls have found uncommitted."""
+        for target, times_ms in oldest_ms.items():
+            self.sources[target].add_oldest_times(times_ms)
+        self._queue_bounds(oldest_ms)
+
+    def _queue_bounds(self, targets: Iterable[Target]) -> None:
+        sources = {each.topic: self.sources[each] for each in targets if not each.is_processed}
         for partition, at in self.partitions.items():
-            if (target := Target(partition.topic)) in targets and partition in snapshots:
-                bounds = self.sources[target].bounds
-                at.bounds[Scope.UPSTREAM].add(snapshots[partition].end, bounds, at.fetched_to)
+            if (known := sources.get(partition.topic)) and partition in known.snapshots:
+                end = known.snapshots[partition].end
+                at.bounds[Scope.UPSTREAM].add(end, known.bounds, at.fetched_to)
 
     def find_processed_s(self, topic: str) -> float:
         """Return a time whose input all workers have processed, as far as it reaches ``topic``."""

@@ -200,8 +200,17 @@ class KafkaTransactionRunner:
             self.context.crash_if_configured(after)
         if isinstance(event, ev.SendFailed):
             self.txn_errors.start_missing_topic_check()
+        if isinstance(event, ev.TransactionEnded):
+            self._report_to_poller(event.outcome, effect)
         self.membership.on_commit_result(event)
         self.inbox.post(event)
+
+    def _report_to_poller(self, outcome: ev.CommitOutcome, effect: fx.CommitTransaction) -> None:
+        poller = self.membership.intake.poller
+        if outcome is ev.CommitOutcome.COMMITTED:
+            poller.on_committed(effect.offsets)
+        elif outcome is ev.CommitOutcome.UNKNOWN:
+            poller.forget_commits(effect.offsets)
 
     def _record_commit_extent(self, pending: PendingTransaction | None) -> None:
         if pending is not None and pending.omitted:

@@ -10,7 +10,8 @@ the earliest possible commit, which then waits for them briefly. A record that a
 delayed, because a commit is possible at once.
 
 A worker does not gather if it has a backlog, if its records take most of an interval, or if
-something other than a commit may be waiting for them: a sort, or a send outside the transaction.
+something other than a commit may be waiting for them: a sort that polls its sources only after
+their arrival, or a send outside the transaction.
 """
 
 from __future__ import annotations
@@ -69,7 +70,7 @@ class RecordGatherer:
             poll is None
             or not 1 < intake.records < _RECORDS_MAX - poll.flight.records
             or intake.size_bytes > _BYTES_MAX
-            or intake.sorted.sorters
+            or (intake.sorted.sorters and intake.poller.is_in_demand)
             or self.sender.unacknowledged.was_used
         ):
             return False

@@ -159,7 +159,9 @@ class RecordIntake(EpochListener):
         self.inputs = InputPartitions()
         self._order_gaps = OrderGapReporter(graph)
         self.progress = ReadProgress(context, inbox, self.inputs, lambda: self.poll)
-        poller = ProgressPoller(context, clients, graph, inbox, self.inputs, self._on_polled)
+        poller = ProgressPoller(
+            context, clients, graph, inbox, self.inputs, self._times, self._on_polled
+        )
         self.poller = poller
         loads = InitialLoads(context, clients, offset_backup, poller, self.inputs, graph)
         self.sorted = SortedInputs(self, graph)

@@ -70,6 +70,7 @@ class PartitionSorter:
     ) -> None:
         self.partition = partition
         self._restored, self._done = state, state.done
+        self._restored_end = state.end
         self._create_buffer = create_buffer
         self._open = create_buffer()
         self._closed: deque[SortBuffer] = deque()
@@ -87,12 +88,17 @@ class PartitionSorter:
 
     @property
     def _is_restoring(self) -> bool:
-        return self.read < self._restored.end
+        return self.read < self._restored_end
 
     @property
     def has_records(self) -> bool:
         """Whether `pop_run` may have yet to return a record that was read."""
         return bool(self.held or self._released or self._is_restoring)
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether all records are committed. `get_state` then returns None until others arrive."""
+        return not (self.has_records or self._delivered or self._is_emptied or self._done)
 
     def add_run(self, run: RecordRun) -> None:
         """Take polled records."""

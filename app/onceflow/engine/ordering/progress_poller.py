@@ -3,15 +3,22 @@
 There are two kinds of poll. One reads only the end offsets of this worker's partitions. The other
 also reads the commits of all their sources. They run independently, so that an unavailable source
 does not delay the tasks that do not need it.
+
+A sorted topic is *followed* while it gets records, and this worker owns all its sources. These then
+advance only with the worker's own commits. So one poll follows each such commit, before the records
+have even been fetched, and asks only for end offsets.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Mapping
+import math
+from collections.abc import Callable, Collection, Container, Mapping
+from collections.abc import Set as AbstractSet
 from typing import TYPE_CHECKING, Final
 
 from onceflow.decisions.commit.offset_metadata_codec import CommittedOffset
+from onceflow.decisions.commit.state_machine_effects import PositionToCommit
 from onceflow.decisions.order.sort_state import LAST_KEY
 from onceflow.decisions.order.wait_graph import Upstream
 from onceflow.decisions.progress.bounds import Poll
@@ -20,6 +27,7 @@ from onceflow.decisions.progress.tracker import Scope, Target
 from onceflow.engine.clients.unread_record_detection import EndOffsetTracker
 from onceflow.engine.context.worker_context import wall_ms
 from onceflow.engine.ordering.on_demand_poller import OnDemandPoller
+from onceflow.engine.ordering.own_sources import OwnSources
 from onceflow.environment import env
 from onceflow.ids import MIN_OFFSET, Partition
 from onceflow.kafka.committed_offsets import OffsetReadConsistency
@@ -42,6 +50,12 @@ _FLEET_OFFSETS_PER_S: Final = 12_000
 
 _PAUSE_S_MAX: Final = 1.0
 """The longest time for which that limit postpones a poll."""
+
+_FOLLOWED_S: Final = 0.25
+"""How long the held records of a followed topic wait for a commit, before they get a poll."""
+
+_IN_DEMAND_S: Final = 1.0
+"""How long after a request further ones are expected."""
 
 _STUCK_S: Final = 3.0
 """After this time, a source that stands before its end is searched for records.
@@ -69,6 +83,7 @@ class ProgressPoller:
         graph: DataflowGraph,
         inbox: CommitEventInbox,
         inputs: InputPartitions,
+        timed_by_value: Container[str],
         on_polled: Callable[[Collection[Partition]], None],
     ) -> None:
         self._context, self._clients, self._graph = context, clients, graph
@@ -81,6 +96,14 @@ class ProgressPoller:
         self._lock, self._next_poll_s = asyncio.Lock(), 0.0
         self._markers = EndOffsetTracker(clients)
         self._stuck: dict[Partition, tuple[tuple[int, int], float]] = {}
+        self._own = OwnSources(context, inbox, inputs, timed_by_value)
+        self._followed: set[Target] = set()
+        self._holding: set[Target] = set()
+        """The followed topics that wait for the next commit, or else for ``_timer``."""
+        self._timer: asyncio.TimerHandle | None = None
+        self._requested_s = -math.inf
+        self._commits = 0
+        self._end_sums: dict[str, int] = {}
 
     # -- questions --
 
@@ -112,8 +135,32 @@ class ProgressPoller:
 
     def request(self, target: Target) -> None:
         """Make sure that the sources of ``target`` are polled again."""
-        self._targets.add(target)
-        self._sources.request()
+        self._requested_s = env.monotonic()
+        self._schedule([target])
+
+    def request_when_due(self, target: Target) -> None:
+        """Like `request`, but wait a while for the next commit if ``target`` is followed."""
+        if target not in self._followed:
+            self.request(target)
+            return
+        self._holding.add(target)
+        if self._timer is None:
+            wait_s = self._context.mode.progress_poll_s or _FOLLOWED_S
+            self._timer = asyncio.get_running_loop().call_later(wait_s, self._schedule, ())
+
+    def _schedule(self, targets: Collection[Target]) -> None:
+        self._targets.update(targets, self._holding)
+        self._holding.clear()
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+        if self._targets:
+            self._sources.request()
+
+    @property
+    def is_in_demand(self) -> bool:
+        """Whether records have lately waited for a poll that began only after their arrival."""
+        return env.monotonic() - self._requested_s < _IN_DEMAND_S
 
     def build_upstream(self, target: Target) -> Upstream:
         graph = self._graph.order.graph
@@ -129,8 +176,35 @@ class ProgressPoller:
         """Stop asking for a topic that may be deleted, and whose offsets may be used again."""
         self._markers, self._stuck = EndOffsetTracker(self._clients), {}
         self._targets.discard(Target(topic))
+        self._holding.discard(Target(topic))
+        self._followed.clear()
+        self._own.forget_lag()
         for wanted in self._wanted.values():
             wanted.difference_update([each for each in wanted if each.topic == topic])
+
+    # -- the worker's own progress --
+
+    def on_committed(self, positions: Mapping[Partition, PositionToCommit]) -> None:
+        """Take a commit that Kafka has confirmed, and poll the followed topics that it affects."""
+        self._commits += 1
+        moved = self._own.add_commit(positions)
+        known = self.tracker.sources
+        self._schedule([e for e in self._followed if moved & known[e].upstream.sources.keys()])
+
+    def forget_commits(self, partitions: Collection[Partition]) -> None:
+        """Ask Kafka for the commits of partitions that are lost, or whose commit is in doubt."""
+        self._own.forget(partitions)
+        self._followed.clear()
+        self._schedule(())
+
+    def on_fetched(self, partition: Partition) -> None:
+        """Note that records of a partition are about to be queued."""
+        if self._own.try_complete_lag(partition):
+            self._inbox.spawn(self._release_ahead())
+
+    async def _release_ahead(self) -> None:
+        if targets := self._own.look_ahead():
+            self.on_polled(self._list_partitions(targets))
 
     # -- polls --
 
@@ -159,22 +233,63 @@ class ProgressPoller:
         """Poll now. Return the commits and the end offsets, also of ``further`` partitions."""
         async with self._lock:
             targets = {each: self.build_upstream(each) for each in sorted(self._targets)}
-            own = [each for each in self._inputs if Target(each.topic) in targets]
-            sources = [each for of in targets.values() for each in of.partitions.values()]
-            if not (wanted := {*further}.union(own, *sources)) and not targets:
+            own = self._list_partitions(targets)
+            sources = {p for e in targets.values() for of in e.partitions.values() for p in of}
+            if not (wanted := sources.union(own, further)) and not targets:
                 return {}, {}
             poll = Poll(env.monotonic(), wall_ms(), {p: self._get_written(p) for p in own})
             counts = {**self._context.topology.partition_counts}
-            committed, ends = await self._fetch_offsets(wanted) if wanted else ({}, {})
+            commits = self._commits
+            self._postpone_next_poll(len(wanted))
+            known = self._own.find_commits(sources.union(own))
+            asked = (wanted - known.keys()).union(further)
+            committed = await self.read_commits(asked) if asked else {}
+            ends: dict[Partition, int] = {}
+            if own and sources <= known.keys():
+                # The records before these ends precede the next request, so this poll covers them.
+                ends = await self._clients.admin.fetch_end_offsets(own)
+                written = {p: max(ends[p], before) for p, before in poll.written.items()}
+                poll = Poll(poll.at_s, wall_ms(), written)
+            if rest := sources.union(wanted - ends.keys()):
+                ends = ends | await self._clients.admin.fetch_end_offsets(rest)
+            if stuck := self._find_stuck_sources(committed, ends):
+                await self._markers.fetch_end_offsets(stuck)
             if counts != self._context.topology.partition_counts:
                 targets.clear()  # The poll lacks the new partitions.
                 self._sources.request()
-            snapshots = {p: self._build_snapshot(p, committed[p], ends[p]) for p in wanted}
+            latest = {**committed, **known}
+            snapshots = {p: self._build_snapshot(p, latest[p], ends[p]) for p in wanted}
             self.tracker.add_sources(poll, targets, snapshots, self._get_quiet_s)
-            self._targets.difference_update(targets)
+            if commits == self._commits:
+                self._targets.difference_update(targets)
+            else:  # The followed topics need a poll that begins after the commit.
+                self._targets.difference_update(targets.keys() - self._followed)
             if targets:
-                self.on_polled([each for each in self._inputs if Target(each.topic) in targets])
-            return committed, ends
+                self._on_targets_polled(poll, targets, known.keys())
+            return {**known, **committed}, ends
+
+    def _on_targets_polled(
+        self, poll: Poll, targets: Mapping[Target, Upstream], owned: AbstractSet[Partition]
+    ) -> None:
+        plan = self._graph.order
+        sums = dict.fromkeys([each.topic for each in poll.written], 0)
+        for partition, end in poll.written.items():
+            sums[partition.topic] += end
+        growing = {topic for topic, total in sums.items() if total != self._end_sums.get(topic)}
+        self._end_sums |= sums
+        self._holding.difference_update(targets)  # Whoever still waits asks again.
+        self._followed.difference_update(targets)
+        self._followed.update(
+            target
+            for target in map(Target, growing & plan.sorted_topics)
+            if all(owned >= {*each} for each in targets[target].partitions.values())
+        )
+        self._own.note_lag(targets, plan.look_ahead_topics, owned)
+        self.on_polled(self._list_partitions([*targets, *self._own.look_ahead()]))
+
+    def _list_partitions(self, targets: Collection[Target]) -> list[Partition]:
+        topics = {each.topic for each in targets if not each.is_processed}
+        return [each for each in self._inputs if each.topic in topics]
 
     async def read_commits(
         self, partitions: Collection[Partition]
@@ -186,18 +301,11 @@ class ProgressPoller:
         at, before = self._inputs[partition].progress, self.tracker.snapshots.get(partition)
         return max(at.polled_to, at.fetched_to, before.end if before else MIN_OFFSET)
 
-    async def _fetch_offsets(
-        self, wanted: Collection[Partition]
-    ) -> tuple[Mapping[Partition, CommittedOffset], Mapping[Partition, int]]:
+    def _postpone_next_poll(self, partitions: int) -> None:
         now_s, owned = env.monotonic(), self._inbox.machine.committed_offsets
         workers = sum(self._context.topology.partition_counts.values()) / max(1, len(owned))
-        cost_s = len(wanted) * workers / _FLEET_OFFSETS_PER_S
+        cost_s = partitions * workers / _FLEET_OFFSETS_PER_S
         self._next_poll_s = min(max(self._next_poll_s, now_s) + cost_s, now_s + _PAUSE_S_MAX)
-        committed = await self.read_commits(wanted)
-        ends = await self._clients.admin.fetch_end_offsets(wanted)
-        if stuck := self._find_stuck_sources(committed, ends):
-            await self._markers.fetch_end_offsets(stuck)
-        return committed, ends
 
     def _find_stuck_sources(
         self, committed: Mapping[Partition, CommittedOffset], ends: Mapping[Partition, int]

@@ -49,6 +49,9 @@ class SortedInputs(EpochListener):
         self.ahead: set[Partition] = set()
         self.committed: dict[Partition, SortState] = {}
         self._committing: dict[Partition, SortState | None] = {}
+        self._busy: dict[Partition, PartitionSorter] = {}
+        """The sorters with uncommitted records or a committed state. The others cost nothing."""
+        self._due: dict[Partition, None] = {}
 
     # -- records --
 
@@ -62,7 +65,7 @@ class SortedInputs(EpochListener):
 
     def _create_sorter(self, partition: Partition, state: SortState) -> None:
         directory = Path(self._context.app.conf.appdir)
-        self.sorters[partition] = PartitionSorter(
+        self.sorters[partition] = self._busy[partition] = PartitionSorter(
             partition,
             state,
             lambda: SortBuffer(directory, self._get_memory_bytes),
@@ -76,6 +79,7 @@ class SortedInputs(EpochListener):
 
     def try_hold(self, run: RecordRun) -> bool:
         """Give polled records to their sorter, and return False if they need none."""
+        self._poller.on_fetched(run.partition)
         if run.partition not in self.sorters:
             if not has_sort_keys(run):
                 return False
@@ -83,19 +87,23 @@ class SortedInputs(EpochListener):
             if not (is_sent or run.topic in self._graph.sortable.union(self._graph.origins)):
                 remove_sort_keys(run)  # They are for another application.
                 return False
-        self._get_sorter(run.partition).add_run(run)
+        sorter = self._busy[run.partition] = self._get_sorter(run.partition)
+        sorter.add_run(run)
         self._intake.inputs[run.partition].progress.on_set_aside(run.offsets[-1])
-        self._poller.request(Target(run.topic))
         return True
 
     def release_soon(self, partition: Partition) -> None:
         """Pass on what a partition's sorter can release, once the caller has finished its step."""
-        if partition in self.sorters:
-            asyncio.get_running_loop().call_soon(self._release_or_fail, partition)
+        if partition in self._busy:
+            if not self._due:
+                asyncio.get_running_loop().call_soon(self._release_due)
+            self._due[partition] = None
 
-    def _release_or_fail(self, partition: Partition) -> None:
+    def _release_due(self) -> None:
+        due, self._due = self._due, {}
         try:
-            self._release(partition)
+            for partition in due:
+                self._release(partition)
         except Exception as error:  # noqa: BLE001 - loop root
             self._context.fail(error)
 
@@ -113,6 +121,8 @@ class SortedInputs(EpochListener):
         ):
             poll.mark_finished(partition, -len(run), -run.size_bytes)
             intake.accept_run(run, poll)
+        if sorter.held:
+            self._poller.request_when_due(Target(partition.topic))
         intake.merged.on_progress(partition)
 
     def rewind(self, offsets: Mapping[Partition, Offset]) -> dict[Partition, int]:
@@ -133,23 +143,22 @@ class SortedInputs(EpochListener):
 
     def on_polled(self, partitions: Collection[Partition]) -> None:
         """Release what a poll allows, and pause the sources that are too far ahead."""
-        if not (polled := [each for each in partitions if each in self.sorters]):
+        if self.sorters.keys().isdisjoint(partitions):
             return
-        for partition in polled:
+        for partition in [each for each in partitions if each in self._busy]:
             self._release(partition)
         self._pause_sources_ahead()
 
     def _pause_sources_ahead(self) -> None:
         known, pausable = self._poller.tracker.sources, self._graph.order.graph.pausable_topics
-        holding = {partition.topic for partition, each in self.sorters.items() if each.held}
         self.ahead, records_max = set(), self._context.settings.in_flight_records
-        for target in {Target(each.topic) for each in self.sorters} & known.keys():
+        for target in known.keys() & map(Target, {each.topic for each in self.sorters}):
             ahead = {
                 e for e in known[target].find_sources_ahead(records_max) if e.topic in pausable
             }
             self.ahead |= ahead
-            if ahead or target.topic in holding:
-                self._poller.request(target)
+            if ahead:
+                self._poller.request_when_due(target)
         self._intake.deliver_waiting_records(DeliveryWaitReason.AHEAD)
 
     def find_frontier(
@@ -188,17 +197,20 @@ class SortedInputs(EpochListener):
         for partition in partitions & self.sorters.keys():
             self.sorters.pop(partition).close()
             self.committed.pop(partition, None)
+            self._busy.pop(partition, None)
+        self._poller.forget_commits(partitions)
         if self.ahead:
             asyncio.get_running_loop().call_soon(self._pause_sources_ahead)
 
     def close(self) -> None:
         """Delete the temporary files. The committed states still protect records from deletion."""
+        self._busy.clear()
         while self.sorters:
             self.sorters.popitem()[1].close()
 
     def get_state(self, partition: Partition, position: int) -> SortState | None:
         """Return which records of a partition are done at ``position``, if it is not all before."""
-        sorter = self.sorters.get(partition)
+        sorter = self._busy.get(partition)
         return None if sorter is None else sorter.get_state(position)
 
     def find_overtaken_key(self, partition: Partition, position: int) -> bytes:
@@ -207,7 +219,7 @@ class SortedInputs(EpochListener):
 
     def skip_markers(self, partition: Partition, position: int) -> int:
         """Return how far the consumer has read if only markers follow, or else ``position``."""
-        if (sorter := self.sorters.get(partition)) is not None and sorter.has_records:
+        if (sorter := self._busy.get(partition)) is not None and sorter.has_records:
             return position
         return self._intake.inputs[partition].progress.skip_markers(position)
 
@@ -221,7 +233,7 @@ class SortedInputs(EpochListener):
         sources, inputs, is_needed = self._graph.polled_topics, self._intake.inputs, False
         for partition in [*offsets]:
             offset = offsets[partition]
-            if inputs[partition].progress.fetched_to <= offset and partition not in self.sorters:
+            if inputs[partition].progress.fetched_to <= offset and partition not in self._busy:
                 continue
             end = self.skip_markers(partition, offset)
             if offset < end and self._context.upgrade.can_process(partition, end - 1):
@@ -234,7 +246,7 @@ class SortedInputs(EpochListener):
         """Return the partitions that need a new marker even if their offsets stay ``committed``."""
         return frozenset(
             partition
-            for partition, sorter in self.sorters.items()
+            for partition, sorter in self._busy.items()
             if partition in committed
             and sorter.get_state(committed[partition]) != self.committed.get(partition)
         )
@@ -243,7 +255,7 @@ class SortedInputs(EpochListener):
         self, positions: Mapping[Partition, PositionToCommit]
     ) -> dict[Partition, PositionToCommit]:
         """Return ``positions`` with the sort states that belong to their offsets."""
-        found, partitions = {**positions}, positions.keys() & self.sorters.keys()
+        found, partitions = {**positions}, positions.keys() & self._busy.keys()
         self._committing = {p: self.get_state(p, positions[p].offset) for p in partitions}
         for partition, state in self._committing.items():
             if state is None:
@@ -254,12 +266,14 @@ class SortedInputs(EpochListener):
         return found
 
     def on_commit(self, ended: EpochEnded) -> None:
-        for partition in self._committing.keys() & self.sorters.keys() & ended.offsets.keys():
+        for partition in self._committing.keys() & self._busy.keys() & ended.offsets.keys():
             state = self._committing[partition]
-            self.sorters[partition].on_commit(ended.offsets[partition], state)
+            self._busy[partition].on_commit(ended.offsets[partition], state)
             self.committed.pop(partition, None)
             if state is not None:
                 self.committed[partition] = state
+            elif self._busy[partition].is_empty:
+                del self._busy[partition]
 
     def get_first_needed_offset(self, partition: Partition, committed: int) -> int:
         """Return the offset before which the records of a repartition topic may be deleted."""

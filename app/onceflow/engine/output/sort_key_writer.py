@@ -7,6 +7,7 @@ of that record's partition, because readers take the watermark as a bound.
 from __future__ import annotations
 
 from bisect import bisect_left
+from collections import defaultdict
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from itertools import repeat
 from typing import TYPE_CHECKING
@@ -49,8 +50,9 @@ class SortKeyWriter(EpochListener):
         self._plan: OrderPlan
         self._committed_ms: dict[Hashable, int] = {}
         self._pending_ms: dict[Hashable, int] = {}
-        self._committed_keys: dict[Hashable, bytes] = {}
-        self._pending_keys: dict[Hashable, bytes] = {}
+        self._committed_keys = defaultdict[int, dict[Hashable, bytes]](dict)
+        self._pending_keys = defaultdict[int, dict[Hashable, bytes]](dict)
+        """The last key of each sender, by the number of its task."""
 
     def set_plan(self, plan: OrderPlan) -> None:
         self._plan, self.topics = plan, plan.sorted_topics
@@ -149,12 +151,13 @@ class SortKeyWriter(EpochListener):
         """Return a record's key and the senders' last keys, before later records can raise them."""
         sender, index = record.channel.cursor.owner, record.index
         [key] = self._build_rising_keys((None, sender), record.batch.run, index, index + 1)
-        return key, {**self._pending_keys}
+        return key, {**self._pending_keys[record.batch.run.number]}
 
     def _build_key(self, topic: str, record: RecordEvent) -> bytes:
         run, index = record.batch.run, record.index
         agent = record.channel.cursor.owner if record.channel.is_read else ""
-        pending: Mapping[Hashable, bytes] = self._pending_keys
+        latest = self._pending_keys[run.number]
+        pending: Mapping[Hashable, bytes] = latest
         if (due_ms := getattr(record.batch, "due_ms", None)) is not None:
             key = pack_sort_key(max(0, min(due_ms, self._context.get_order_limits_ms()[0])), 0, 0)
         elif topic in self._plan.origins:
@@ -163,16 +166,17 @@ class SortKeyWriter(EpochListener):
             key, pending = record.turn.sort_place
         else:
             [key] = self._build_rising_keys((topic, agent), run, index, index + 1)
-        route = topic, self._plan.find_sender_group(topic, run.topic, agent), run.number
-        key = max(key, pending.get(route) or self._committed_keys.get(route, NO_KEY))
-        self._pending_keys[route] = max(key, self._pending_keys.get(route, NO_KEY))
+        route = topic, self._plan.find_sender_group(topic, run.topic, agent)
+        key = max(key, pending.get(route) or self._committed_keys[run.number].get(route, NO_KEY))
+        latest[route] = max(key, latest.get(route, NO_KEY))
         if self.rescale is None or due_ms is not None:
             return key
         return self._raise_keys(self.rescale, run, index, [key])[0]
 
     def on_commit(self, ended: EpochEnded) -> None:
         self._committed_ms |= self._pending_ms
-        self._committed_keys |= self._pending_keys
+        for number, keys in self._pending_keys.items():
+            self._committed_keys[number] |= keys
         self.on_abort(ended)
 
     def on_abort(self, ended: EpochEnded) -> None:

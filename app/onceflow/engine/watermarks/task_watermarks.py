@@ -469,8 +469,7 @@ class TaskWatermarks(EpochListener):
         ``offsets`` are the offsets that the transaction will commit. Call this method only when
         all records below these offsets are processed.
         """
-        is_coupled = self.closing is not None or bool(self.upstream.sorted.sorters)
-        self.scope.choose(self._graph.flow, needs_sweep=is_coupled)
+        self.scope.choose(self._graph.flow, needs_sweep=self.closing is not None)
         if not self.context.topology.has_watermarks:
             return
         clock = self.context.mode.clock

@@ -11,7 +11,7 @@ out the polls that can bring no news.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Container, Generator, Mapping
+from collections.abc import Callable, Container, Generator, Mapping
 from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Protocol
@@ -54,9 +54,6 @@ if TYPE_CHECKING:
 
 class SortedPartitions(Protocol):
     """What watermarks need to know about the records that `SortedInputs` holds."""
-
-    @property
-    def sorters(self) -> Collection[Partition]: ...
 
     def get_state(self, partition: Partition, position: int) -> SortState | None: ...
 
