@@ -68,10 +68,12 @@ class BoundQueue:
         self._entries: list[tuple[int, list[Bound]]] = []
         """Invariant: the offsets rise, and each entry includes the bounds of those before it."""
 
-    def add(self, end: int, bounds: Iterable[Bound], fetched_to: int) -> None:
-        """Add the result of a poll. Of the entries up to ``fetched_to``, only the last is kept."""
+    def add(self, end: int, bounds: list[Bound], fetched_to: int) -> None:
+        """Add the result of a poll, which must include the earlier bounds.
+
+        Of the entries up to ``fetched_to``, only the last is kept.
+        """
         entries = self._entries
-        bounds = reduce_bounds([*bounds, *(entries[-1][1] if entries else ())])
         while entries and entries[-1][0] >= end:  # Kafka can lose the end of a log.
             entries.pop()
         while len(entries) > 1 and entries[1][0] <= fetched_to:

@@ -89,7 +89,8 @@ class SourceProgress:
         self.upstream = upstream
         self.bounds: list[Bound] = []
         self.slowest: Partition | None = None
-        self._quiet_s = quiet_s
+        self._get_quiet_s = quiet_s
+        self._quiet_s: dict[str, float] = {}
         self._stages = {e: _Stage() for e in TopologicalSorter(upstream.sources).static_order()}
         self.snapshots: Mapping[Partition, PartitionSnapshot] = {}
         self._poll: Poll
@@ -100,6 +101,7 @@ class SourceProgress:
 
     def add_poll(self, poll: Poll, snapshots: Mapping[Partition, PartitionSnapshot]) -> None:
         """Raise ``bounds``. Their records lie before the end offsets of this poll."""
+        self._quiet_s = {topic: self._get_quiet_s(topic) for topic in self._stages}
         self._note_advances(poll, snapshots)
         self._poll = poll
         self.add_oldest_times({})
@@ -133,7 +135,7 @@ class SourceProgress:
             ):
                 # After a restart, a long wait continues instead of starting again.
                 age_s = 0 if before else (poll.wall_ms - now.watermark_ms) / 1000
-                waited_s = max(0, min(age_s, self._quiet_s(source.topic) - QUIET_S))
+                waited_s = max(0, min(age_s, self._quiet_s[source.topic] - QUIET_S))
                 self._advanced_s[source] = poll.at_s - waited_s
                 history.append((now.watermark_ms, now.offset))
                 thin_out(history)
@@ -158,7 +160,7 @@ class SourceProgress:
             return at.sort.get_done_bound(end)
         if at.watermark_ms is None or partition not in self._history:
             return LAST_KEY if at.offset >= end else NO_KEY
-        is_quiet = now_s - self._advanced_s.get(partition, 0) >= self._quiet_s(partition.topic)
+        is_quiet = now_s - self._advanced_s.get(partition, 0) >= self._quiet_s[partition.topic]
         if at.offset >= end and (is_quiet or at.watermark_ms >= poll.wall_ms):
             return LAST_KEY
         at_ms = max(at.watermark_ms, self._oldest_ms.get(partition, 0))

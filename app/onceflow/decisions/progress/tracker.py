@@ -19,7 +19,13 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from onceflow.decisions.order.sort_state import LAST_KEY
 from onceflow.decisions.order.wait_graph import Upstream
-from onceflow.decisions.progress.bounds import Bound, BoundQueue, Poll, find_highest_key
+from onceflow.decisions.progress.bounds import (
+    Bound,
+    BoundQueue,
+    Poll,
+    find_highest_key,
+    reduce_bounds,
+)
 from onceflow.decisions.progress.initial_load import InitialLoad
 from onceflow.decisions.progress.source_progress import PartitionSnapshot, SourceProgress
 from onceflow.ids import MIN_OFFSET, Partition
@@ -150,6 +156,8 @@ class ProgressTracker:
         self.partitions: dict[Partition, PartitionProgress] = {}
         self.sources: dict[Target, SourceProgress] = {}
         self.snapshots: Mapping[Partition, PartitionSnapshot] = {}
+        self._bounds = defaultdict[str, list[Bound]](list)
+        """The bounds of each topic, which outlast a change of its sources."""
 
     def add_ends(self, scope: Scope, poll: Poll, ends: Mapping[Partition, int]) -> None:
         """Take the end offsets of partitions, without regard to their sources."""
@@ -180,10 +188,12 @@ class ProgressTracker:
 
     def _queue_bounds(self, targets: Iterable[Target]) -> None:
         sources = {each.topic: self.sources[each] for each in targets if not each.is_processed}
+        for topic, known in sources.items():
+            self._bounds[topic] = reduce_bounds([*known.bounds, *self._bounds[topic]])
         for partition, at in self.partitions.items():
             if (known := sources.get(partition.topic)) and partition in known.snapshots:
                 end = known.snapshots[partition].end
-                at.bounds[Scope.UPSTREAM].add(end, known.bounds, at.fetched_to)
+                at.bounds[Scope.UPSTREAM].add(end, self._bounds[partition.topic], at.fetched_to)
 
     def find_processed_s(self, topic: str) -> float:
         """Return a time whose input all workers have processed, as far as it reaches ``topic``."""

@@ -228,7 +228,7 @@ class PartitionSorter:
             )
             is_unmoved = self._is_emptied and position == self._restored.position
             return self._restored if is_unmoved else None
-        lowest = [offset for each in buffers for offset in each.list_lowest_offsets()]
+        lowest = [each.lowest_offset for each in buffers if each.first]
         start = min(lowest + [min(run.log_offsets or run.offsets) for run in after])
         done = reduce_ranges([*self._done, *map(_get_done_range, before)], start)
         if not done and max(firsts)[0] == NO_KEY:

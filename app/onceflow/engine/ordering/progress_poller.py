@@ -230,7 +230,7 @@ class ProgressPoller:
     async def poll_sources(
         self, further: Collection[Partition] = ()
     ) -> tuple[Mapping[Partition, CommittedOffset], Mapping[Partition, int]]:
-        """Poll now. Return the commits and the end offsets, also of ``further`` partitions."""
+        """Poll now. Return the commits and end offsets of at least the ``further`` partitions."""
         async with self._lock:
             targets = {each: self.build_upstream(each) for each in sorted(self._targets)}
             own = self._list_partitions(targets)
@@ -241,8 +241,8 @@ class ProgressPoller:
             counts = {**self._context.topology.partition_counts}
             commits = self._commits
             self._postpone_next_poll(len(wanted))
-            known = self._own.find_commits(sources.union(own))
-            asked = (wanted - known.keys()).union(further)
+            known = self._own.find_commits(sources)
+            asked = (sources - known.keys()).union(further)
             committed = await self.read_commits(asked) if asked else {}
             ends: dict[Partition, int] = {}
             if own and sources <= known.keys():
@@ -257,8 +257,10 @@ class ProgressPoller:
             if counts != self._context.topology.partition_counts:
                 targets.clear()  # The poll lacks the new partitions.
                 self._sources.request()
-            latest = {**committed, **known}
-            snapshots = {p: self._build_snapshot(p, latest[p], ends[p]) for p in wanted}
+            owned = self._inbox.machine.committed_offsets
+            snapshots = {p: PartitionSnapshot(owned.get(p, 0), ends[p]) for p in own}
+            for partition, at in {**committed, **known}.items():
+                snapshots[partition] = self._build_snapshot(partition, at, ends[partition])
             self.tracker.add_sources(poll, targets, snapshots, self._get_quiet_s)
             if commits == self._commits:
                 self._targets.difference_update(targets)
@@ -266,7 +268,7 @@ class ProgressPoller:
                 self._targets.difference_update(targets.keys() - self._followed)
             if targets:
                 self._on_targets_polled(poll, targets, known.keys())
-            return {**known, **committed}, ends
+            return committed, {each: ends[each] for each in committed}
 
     def _on_targets_polled(
         self, poll: Poll, targets: Mapping[Target, Upstream], owned: AbstractSet[Partition]

@@ -98,6 +98,8 @@ class SortBuffer:
         self._directory = directory
         self._get_limit_bytes = memory_bytes
         self._chunks: list[_Chunk] = []
+        self._lowest_offset: int | None = None
+        """Cached until a release, because each commit asks, however long a source is down."""
         self._memory_bytes = self._spilled_chunks = 0
         self._file: IO[bytes] | None = None
 
@@ -106,8 +108,12 @@ class SortBuffer:
         """The sort key and offset of the next record, or None if the buffer is empty."""
         return self._chunks[0].first if self._chunks else None
 
-    def list_lowest_offsets(self) -> list[int]:
-        return [each.lowest_offset for each in self._chunks]
+    @property
+    def lowest_offset(self) -> int:
+        """The lowest offset of all records. The buffer must not be empty."""
+        if self._lowest_offset is None:
+            self._lowest_offset = min([each.lowest_offset for each in self._chunks])
+        return self._lowest_offset
 
     def add(self, rows: list[Row]) -> None:
         """Add records, which must be sorted."""
@@ -120,6 +126,8 @@ class SortBuffer:
             chunk = _Chunk(part[0][:2], min(map(get_offset, part)), row_bytes * len(part), part)
             insort(self._chunks, chunk, key=attrgetter("first"))
             self._memory_bytes += chunk.size_bytes
+            if self._lowest_offset is not None:
+                self._lowest_offset = min(self._lowest_offset, chunk.lowest_offset)
         if self._memory_bytes > self._get_limit_bytes():
             self._spill()
 
@@ -131,6 +139,7 @@ class SortBuffer:
         chunks, rows, loaded_bytes = self._chunks, list["Row"](), 0
         while chunks and chunks[0].first[0] < bound and chunks[0].first[1] < end:
             chunk = chunks.pop(0)
+            self._lowest_offset = None
             rows += self._load(chunk)
             loaded_bytes += chunk.size_bytes
             if loaded_bytes > self._get_limit_bytes() // 2:

@@ -18,8 +18,6 @@ MUTATIONS = (
     _mutation(
         "sort-trusts-own-commits",
         "An own source is taken to have no records after its last commit.",
-        Edit(
-            _POLLER, "latest[p], ends[p])", "latest[p], 0 if p in known.keys() - own else ends[p])"
-        ),
+        Edit(_POLLER, "at, ends[partition])", "at, 0 if partition in known else ends[partition])"),
     ),
 )
