@@ -776,10 +776,10 @@ YOUNG_OBJECTS_MAX = 100_000
 Such a young-generation collection takes a few milliseconds.
 """
 
-STARTING_OBJECTS_MAX = 250_000
+STARTING_OBJECTS_MAX = 500_000
 """Number of allocations that trigger a garbage collection during startup.
 
-It replaces ``YOUNG_OBJECTS_MAX``, because startup creates 150,000 objects and hardly any garbage.
+It replaces ``YOUNG_OBJECTS_MAX``, because startup creates 300,000 objects and hardly any garbage.
 With Python's default of 700, garbage collection takes a tenth of the startup time.
 """
 

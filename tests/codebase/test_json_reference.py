@@ -57,7 +57,7 @@ SOURCES = {
         ],
         "`try`": [
             "operate.records.in_memory_app_runner:DecodedOutputRecord",
-            "cli.record_formatting:LocalRunPrinter.print_tables",
+            "cli.local_run_printer:LocalRunPrinter.print_tables",
             "engine.tables.row_decoders:WindowBounds",
         ],
         "`simulate`": ["operate.simulation.report:SimulationReport"],
@@ -78,7 +78,7 @@ SOURCES = {
             "operate.schema_decoding:decode_key_and_value",
         ],
         "`dlq replay`": [
-            "cli.dead_letter_formatting:build_redrive_document",
+            "cli.redrive_formatting:build_redrive_document",
             "operate.dlq.late_records:LateDeadLetterSummary",
             "operate.dlq.redrive:RedriveStatus",
         ],

@@ -65,12 +65,16 @@ RUNS = {
 }
 
 
-@pytest.mark.parametrize("run", RUNS)
-def test_small_run_imports_no_unused_subsystem(run: str, tmp_path: Path):
+def read_readme_program() -> str:
     (program,) = re.findall(
         r"^# shop\.py$.*?(?=^```)", README.read_text(), re.MULTILINE | re.DOTALL
     )
-    (tmp_path / "shop.py").write_text(program)
+    return program
+
+
+@pytest.mark.parametrize("run", RUNS)
+def test_small_run_imports_no_unused_subsystem(run: str, tmp_path: Path):
+    (tmp_path / "shop.py").write_text(read_readme_program())
     (tmp_path / "orders.jsonl").write_text('{"customer": "ann", "cents": 3}\n')
     code, unused = RUNS[run]
     report = "import atexit, sys; atexit.register(lambda: print(*sys.modules))\n"
@@ -85,6 +89,36 @@ def test_small_run_imports_no_unused_subsystem(run: str, tmp_path: Path):
     imported = set(done.stdout.splitlines()[-1].split())
     assert "onceflow" in imported
     assert imported & {*UNUSED_BY_ALL.split(), *unused.split()} == set()
+
+
+# The modules that these commands import in functions, because only a broker gets them that far.
+INSPECTION = """
+import onceflow.cli.dead_letter_formatting, onceflow.cli.dlq, onceflow.cli.record_formatting
+import onceflow.cli.topic_commands, onceflow.operate.dlq.dead_letters
+import onceflow.operate.records.topic_io, onceflow.operate.state.table_reader
+import gc, importlib.metadata, mode.utils.imports, sys
+from onceflow.cli import main
+
+scans = []
+mode.utils.imports.entry_points = lambda: scans.append(1) or importlib.metadata.entry_points()
+sys.argv[1:] = "topology shop:app -o json".split()
+gc.collect()
+collections = gc.get_stats()
+try:
+    main()
+finally:
+    assert len(scans) == 1, "each scan reads a file of every installed package"
+    assert gc.get_stats() == collections
+    assert gc.get_freeze_count() > 100_000, "the exit would collect all imported modules"
+    assert not onceflow.cli.console_output.is_terminal()
+    unused = "onceflow.testing onceflow.operate.dlq.redrive onceflow.http.server pyarrow rich"
+    assert not sys.modules.keys() & unused.split()
+"""
+
+
+def test_commands_that_process_nothing_do_no_needless_work_at_their_start(tmp_path: Path):
+    (tmp_path / "shop.py").write_text(read_readme_program())
+    subprocess.run([sys.executable, "-c", INSPECTION], cwd=tmp_path, env={}, check=True)
 
 
 FORKED = """

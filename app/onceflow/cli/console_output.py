@@ -6,6 +6,8 @@ control the terminal. The Rich library is imported inside functions, so that ``-
 
 from __future__ import annotations
 
+import os
+import sys
 from collections.abc import Callable, Iterable, Mapping
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
@@ -118,6 +120,12 @@ def create_console() -> Console:
 
     console = Console()
     return console if console.is_terminal else Console(width=_WIDTH_WITHOUT_TERMINAL)
+
+
+def is_terminal() -> bool:
+    """Return whether standard output counts as a terminal. Only a possible one imports Rich."""
+    may_be_forced = "FORCE_COLOR" in os.environ or "TTY_COMPATIBLE" in os.environ
+    return (may_be_forced or sys.stdout.isatty()) and create_console().is_terminal
 
 
 def format_utc_time(unix_ms: int) -> str:

@@ -306,11 +306,8 @@ def replay(
 
     Example: onceflow dlq replay shop:app --error KeyError --since 2h --execute
     """
-    from onceflow.cli.dead_letter_formatting import (
-        build_redrive_document,
-        format_replay_notes,
-        print_redrive_result,
-    )
+    from onceflow.cli.dead_letter_formatting import print_redrive_result
+    from onceflow.cli.redrive_formatting import build_redrive_document, format_replay_notes
     from onceflow.engine.runtime.repartition_topic_names import load_stored_topology
     from onceflow.engine.runtime.runtime import get_runtime
     from onceflow.operate.dlq.dead_letters import RedriveReceipt

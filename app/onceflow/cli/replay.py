@@ -232,7 +232,7 @@ def _replay_and_print(
     application: Any, history: StateHistory, request: ReplayRequest, output: OutputOption
 ) -> int:
     """Run a replay, print its results, and return the exit code."""
-    from onceflow.cli.record_formatting import LocalRunPrinter
+    from onceflow.cli.local_run_printer import LocalRunPrinter
     from onceflow.operate.replay.runner import ReplayRunner
     from onceflow.operate.replay.state_comparison import decode_changed_entries
 

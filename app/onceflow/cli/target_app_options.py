@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import gc
 import os
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
+
+from onceflow.limits import STARTING_OBJECTS_MAX
 
 if TYPE_CHECKING:
     from onceflow.engine.runtime.runtime import EngineRuntime
@@ -30,6 +33,19 @@ def load_effective_settings(**arguments: object) -> Settings:
         settings_file(os.environ, Path.cwd()),
         container_bytes=env.memory_limit(),
     )
+
+
+def _import_app(app_path: str) -> Any:
+    """Import an application, after exempting the libraries from garbage collection.
+
+    Collecting their classes and functions at exit would take a seventh of a short command. The
+    objects of the application are created later, and so are still finalized.
+    """
+    from onceflow.engine.adapter.worker import import_app
+
+    if gc.get_threshold()[0] == STARTING_OBJECTS_MAX:  # not embedded in another program
+        gc.freeze()
+    return import_app(app_path)
 
 
 _APP_PATH_ARGUMENT = typer.Argument(
@@ -70,12 +86,11 @@ class KafkaConnectionOptions:
         topics that match a pattern are not read.
         """
         from onceflow.cli.console_output import print_message
-        from onceflow.engine.adapter.worker import import_app
         from onceflow.observe.diagnostic_kinds import DiagnosticKind
         from onceflow.operate.target_app import build_app_target, build_broker_target
 
         if app_path is not None:
-            target = build_app_target(import_app(app_path), self.broker, offline_after_s)
+            target = build_app_target(_import_app(app_path), self.broker, offline_after_s)
             of_patterns = DiagnosticKind.PATTERN_TOPIC_REJECTED, DiagnosticKind.PATTERN_RECORDS_LOST
             for each in target.runtime.context.diagnostics.found if target.runtime else ():
                 if warns and each.name in of_patterns:
@@ -152,7 +167,6 @@ def adopt_existing_topic_names(runtime: EngineRuntime) -> EngineRuntime:
 
 def load_runtime(app_path: str) -> EngineRuntime:
     """Import an application, including its agents and tables, and return its runtime."""
-    from onceflow.engine.adapter.worker import import_app
     from onceflow.operate.target_app import prepare_runtime
 
-    return prepare_runtime(import_app(app_path))
+    return prepare_runtime(_import_app(app_path))

@@ -21,7 +21,7 @@ from onceflow.cli.target_app_options import AppPath, load_runtime
 from onceflow.errors import ConfigError
 
 if TYPE_CHECKING:
-    from onceflow.cli.record_formatting import LocalRunPrinter
+    from onceflow.cli.local_run_printer import LocalRunPrinter
     from onceflow.operate.records.in_memory_app_runner import InMemoryAppRun
     from onceflow.operate.records.input_line_encoder import LineFormat
     from onceflow.operate.records.input_line_reader import InputLine
@@ -160,7 +160,7 @@ def try_out(
 
     Example: onceflow try shop:app orders=orders.jsonl payments=payments.jsonl
     """
-    from onceflow.cli.record_formatting import LocalRunPrinter
+    from onceflow.cli.local_run_printer import LocalRunPrinter
     from onceflow.engine.tables.time_uses import describe_zone_effect
     from onceflow.observe.logs import configure_logging
     from onceflow.operate.records.in_memory_app_runner import InMemoryAppRun

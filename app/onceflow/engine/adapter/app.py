@@ -12,7 +12,7 @@ from functools import wraps
 from typing import TYPE_CHECKING, Any, Literal, Unpack, cast, overload
 
 import faust
-from faust.types import ChannelT, StreamT
+from faust.types import ChannelT, StreamT, TransportT
 from faust.types.windows import WindowT
 from mode.utils.aiter import aiter as each_of
 
@@ -44,6 +44,7 @@ from onceflow.engine.adapter.pattern_forwarder import declare_forwarder
 from onceflow.engine.adapter.repartition import declare_group_by
 from onceflow.engine.adapter.stream import Stream
 from onceflow.engine.adapter.topic import Topic, encode_topic_key
+from onceflow.engine.adapter.transport import Transport
 from onceflow.engine.api_types import (
     Clock,
     DeclaredType,
@@ -81,6 +82,7 @@ from onceflow.engine.tables.windowed_aggregate import Sessions, WindowedAggregat
 from onceflow.engine.watermarks.idle_timeout import set_idle_timeout
 from onceflow.environment import env
 from onceflow.errors import ConfigError
+from onceflow.ids import SCHEME
 from onceflow.observe.redaction import redact_text
 from onceflow.output_name_suffix import add_name_suffix, has_name_suffix
 from onceflow.settings import KAFKA_PREFIX, SETTING_NAMES
@@ -291,6 +293,11 @@ class App(faust.App):
                 options.get("broker", "onceflow://localhost:9092")
             )
             super().__init__(add_name_suffix(id), **options)
+
+    def _new_transport(self) -> TransportT:
+        # To look up a URL's scheme, Faust reads the entry points of all installed packages.
+        urls = self.conf.broker_consumer
+        return Transport(urls, self) if urls[0].scheme == SCHEME else super()._new_transport()
 
     async def on_shutdown(self) -> None:
         """Exit the lifespan. Faust calls this after all agents, tasks and services have stopped."""

@@ -11,14 +11,13 @@ from rich.console import Console
 from onceflow.cli import console_output, shared_options
 from onceflow.cli.console_output import format_utc_time, print_table
 from onceflow.cli.dead_letter_formatting import (
-    build_redrive_document,
-    format_replay_notes,
     print_dead_letters,
     print_redrive_result,
     summarize_dead_letter,
 )
 from onceflow.cli.dlq import parse_dead_letter_id as read_letter
 from onceflow.cli.record_formatting import format_json_value
+from onceflow.cli.redrive_formatting import build_redrive_document, format_replay_notes
 from onceflow.cli.reset import (
     build_reset_document,
     parse_partition_offset,
