@@ -56,16 +56,24 @@ class KeyOrderQueue[T]:
             record.predecessor.successor = record
         if key is not None:
             self._last[key] = record
-        self._offer(record)
+        if record.is_next_of_key:
+            heappush(self._ready, offset)
 
     def set_stage(self, record: KeyedRecord[T], stage: RecordStage) -> None:
         record.stage = stage
-        self._offer(record)
-        self._offer(record.successor)
+        if stage is RecordStage.WAITING:
+            self._offer(record)
+        elif stage >= RecordStage.APPLIED and record.successor is not None:
+            self._offer(record.successor)
 
-    def _offer(self, record: KeyedRecord[T] | None) -> None:
-        if record is not None and _can_start(record):
+    def _offer(self, record: KeyedRecord[T]) -> None:
+        if _can_start(record):
             heappush(self._ready, record.offset)
+
+    @property
+    def may_have_ready(self) -> bool:
+        """Whether a record may start, or could until recently."""
+        return len(self._ready) > 1 or self.find_ready() is not None
 
     def find_ready(self) -> KeyedRecord[T] | None:
         """Return the oldest record that may start."""
@@ -90,7 +98,8 @@ class KeyOrderQueue[T]:
                 self._last.pop(record.key, None)
             else:
                 record.successor.predecessor = None
-            self.set_stage(record, RecordStage.DONE)
+            if record.stage is not RecordStage.DONE:
+                self.set_stage(record, RecordStage.DONE)
             removed.append(record)
         return removed
 

@@ -12,6 +12,7 @@ from types import coroutine
 from typing import Any, NoReturn, Self
 
 from onceflow.engine.adapter.stream import Stream
+from onceflow.engine.calls.key_order_calls import CallListener
 from onceflow.engine.execution.detached_event import DetachedEvent
 from onceflow.engine.execution.record_event import (
     FILTERED,
@@ -59,7 +60,7 @@ class DetachedStream(Stream[Any]):
 
 
 class DetachedActor:
-    """Implements `calls.key_order_runner.AgentInstance`."""
+    """Implements `calls.key_order_calls.AgentInstance`."""
 
     def __init__(self, agent: Any, index: int) -> None:
         self.stream = DetachedStream(agent.channel, app=agent.app, concurrency_index=index)
@@ -67,46 +68,67 @@ class DetachedActor:
         self.stream.reject = agent.key_order.fall_back
         self.index = index
         self._agent = agent
-        self._records = asyncio.Queue[DetachedEvent]()
-        self._outcome: asyncio.Future[BaseException | None] = asyncio.Future()
-        self._on_finished: Callable[[], None] | None = None
+        self.has_ended = False
+        self._error: BaseException | None = None
+        self._set_up = asyncio.Event()
+        """Is set when the code before the loop has ended."""
+        self._offered: DetachedEvent | None = None
+        self._taken: DetachedEvent | None = None
+        self._on_offered: asyncio.Future[None] | None = None
+        self._on_end: CallListener | None = None
         self._may_run: asyncio.Event | None = None
         self.task = asyncio.create_task(self._run())
 
     async def wait_until_reading(self) -> None:
-        if (error := await self._outcome) is not None:
-            raise error
-        if self.task.done():
+        await self._set_up.wait()
+        if self.has_ended:
             message = f"Agent {self._agent.name} has returned without reading its stream."
-            raise ProcessingError(message)
+            raise self._error or ProcessingError(message)
 
-    async def process(
-        self, event: DetachedEvent, may_run: asyncio.Event, on_finished: Callable[[], None]
-    ) -> BaseException | None:
-        self._outcome, self._may_run, self._on_finished = asyncio.Future(), may_run, on_finished
+    def process(self, event: DetachedEvent, may_run: asyncio.Event, on_end: CallListener) -> None:
         event.reject = self.stream.reject
-        self._records.put_nowait(event)
-        return await self._outcome
+        self._offered = event
+        self._may_run = may_run
+        self._on_end = on_end
+        if self.has_ended:
+            self._report(self._error)
+        elif self._on_offered is not None and not self._on_offered.done():
+            self._on_offered.set_result(None)
+
+    def cancel(self) -> None:
+        self.has_ended = True
+        self._on_end = None
+        self._may_run = None
+        self.task.cancel()
 
     async def take_next_record(self) -> DetachedEvent:
         # Not `Task.cancelling`: a failed task group can leave that set.
-        if self._outcome.cancelled():  # The agent has swallowed its cancellation.
+        if self.has_ended:  # The agent has swallowed its cancellation.
             raise asyncio.CancelledError
-        self._finish_record()
-        return await self._records.get()
+        if self._taken is None:
+            self._set_up.set()
+        else:
+            self._store_held_values()
+            self._report(None)
+        while (event := self._offered) is None:
+            self._on_offered = asyncio.Future()
+            await self._on_offered
+        self._offered = None
+        self._taken = event
+        return event
 
-    def _finish_record(self) -> None:
-        event = self.stream.current_event
-        if isinstance(event, DetachedEvent) and event.held_values:
-            event.held_values.store_changes(event)
-        self._report(None)
+    def _store_held_values(self) -> None:
+        if self._taken is not None and self._taken.held_values:
+            self._taken.held_values.store_changes(self._taken)
 
     def _report(self, error: BaseException | None) -> None:
-        on_finished, self._on_finished, self._may_run = self._on_finished, None, None
-        if not self._outcome.done():
-            if error is None and on_finished is not None:
-                on_finished()
-            self._outcome.set_result(error)
+        on_end = self._on_end
+        has_begun = self._taken is not None
+        self._on_end = None
+        self._may_run = None
+        self._taken = None
+        if on_end is not None:
+            on_end(error, has_begun)
 
     async def _run(self) -> None:
         runtime = get_runtime(self._agent.app)
@@ -114,19 +136,22 @@ class DetachedActor:
         watch_engine_faults(runtime.context, runtime.gate)
         try:
             await self._pause_during_rebalances(self._agent.call_detached(self))
-            self._finish_record()
+            self._store_held_values()
         except asyncio.CancelledError as error:
             message = f"the agent awaited something that was cancelled ({repr_error(error)})"
-            self._report(ProcessingError(message))
+            self._error = ProcessingError(message)
         except BaseException as error:  # noqa: BLE001 - loop root: on_error decides
             reraise_interruption(error)
-            self._report(error)
+            self._error = error
+        self.has_ended = True
+        self._set_up.set()
+        self._report(self._error)
 
     @coroutine
     def _pause_during_rebalances(self, work: Awaitable[Any]) -> Generator[Any, Any]:
         """Await ``work``, but resume it only while it has its tables, so that no call is lost."""
         steps: Any = work.__await__()
-        resume: Callable[[], Any] = partial(next, steps)
+        resume: Callable[[], Any] = steps.__next__
         while True:
             try:
                 awaited = resume()
@@ -136,6 +161,6 @@ class DetachedActor:
                 yield awaited
                 while self._may_run is not None and not self._may_run.is_set():
                     yield from self._may_run.wait().__await__()
-                resume = partial(next, steps)
+                resume = steps.__next__
             except BaseException as error:  # noqa: BLE001 - the agent gets it
                 resume = partial(steps.throw, error)

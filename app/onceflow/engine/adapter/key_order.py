@@ -25,8 +25,9 @@ from onceflow.engine.adapter.detached_actor import DetachedActor
 from onceflow.engine.adapter.repartition import forward_unchanged, readdress_key_header
 from onceflow.engine.adapter.topic import Topic
 from onceflow.engine.calls.call_pacing import CallPacer
+from onceflow.engine.calls.finished_marks import FinishedMarks
 from onceflow.engine.calls.key_order_runner import KeyOrderRunner
-from onceflow.engine.calls.pending_record import KeyOrderedAgent, compute_mark
+from onceflow.engine.calls.pending_record import KeyOrderedAgent
 from onceflow.engine.clients.topic_creation import (
     PENDING_SUFFIX,
     REPARTITION_CONFIG,
@@ -121,8 +122,10 @@ class KeyOrder:
         agent, runtime = self._agent, get_runtime(self._agent.app)
         sinks = [*agent.participants, *agent.outbox_sinks]
         runtime.pending_effects.contention.key_ordered_agents.add(agent.name)
+        marks = FinishedMarks(self.finished)
+        runtime.pending_effects.marks.append(marks)
         self._runner = KeyOrderRunner(
-            KeyOrderedAgent(agent.name, self.topic, self.finished, sinks),
+            KeyOrderedAgent(agent.name, self.topic, marks, sinks),
             agent.concurrency,
             agent.call_timeout_s or max(CALL_TIMEOUT_S, runtime.context.settings.record_timeout_s),
             CallPacer(agent.rate_limit),
@@ -160,9 +163,7 @@ class KeyOrder:
 
     def _decode_unless_finished(self, _: object) -> Any:
         event = cast("RecordEvent", current_record())
-        key, checksum = compute_mark(event.batch.run, event.index)
-        if self.finished.parts[event.batch.number].get_value(key) == checksum:
-            del self.finished[key]
+        if self._runner.agent.marks.try_remove(event.batch.run, event.index):
             raise Skip
         self._runner.decode_value(event)
         return event.value

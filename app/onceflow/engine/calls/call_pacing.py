@@ -18,12 +18,13 @@ class CallPacer:
 
     def __init__(self, rate_limit: float | None) -> None:
         self._interval_s = 1 / rate_limit if rate_limit else 0.0
+        self.has_limit = bool(rate_limit)
         self._next_s = -math.inf
         self._queue = asyncio.Lock()
 
     async def wait_for_turn(self) -> None:
         """Wait until a call may start. A cancelled wait uses up no turn."""
-        if not self._interval_s:
+        if not self.has_limit:
             return
         now = asyncio.get_running_loop().time
         async with self._queue:

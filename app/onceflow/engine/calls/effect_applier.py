@@ -12,15 +12,17 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Container, Iterable, Iterator
 from contextvars import copy_context
 from dataclasses import dataclass
 from itertools import count
 from typing import TYPE_CHECKING, Final
 
 from onceflow.decisions.key_order import RecordStage
-from onceflow.engine.calls.pending_record import PendingRecord
-from onceflow.engine.calls.table_contention import BUSY_S, CONFLICTS_MAX, TableContention
+from onceflow.engine.calls.buffered_records import BufferedRecords
+from onceflow.engine.calls.finished_marks import FinishedMarks
+from onceflow.engine.calls.pending_record import PendingRecord, RecordWork
+from onceflow.engine.calls.table_contention import BUSY_S, TableContention
 from onceflow.engine.execution.commit_event_queue import EpochEnded, EpochListener
 from onceflow.engine.execution.detached_event import BufferedEffects, EntryId, TableEntry
 from onceflow.engine.execution.record_event import (
@@ -57,7 +59,9 @@ class EffectApplier(EpochListener):
     contention: TableContention
 
     def __post_init__(self) -> None:
-        self.buffered: dict[PendingRecord, None] = {}
+        self.buffered = BufferedRecords()
+        self.marks: list[FinishedMarks] = []
+        """Those of each agent."""
         self._applied: list[PendingRecord] = []
         self._sequence = count()
         self._gate = self.failures.gate
@@ -71,21 +75,28 @@ class EffectApplier(EpochListener):
             self.contention.count_conflict(record.work, table)
             self.set_stage(record, RecordStage.WAITING)
             return
-        self.set_stage(record, RecordStage.BUFFERED)
-        self.apply_early()
+        if not self.buffered.records and self._is_open and self._is_early(record):
+            self._apply_in_order([record])
+        if record.stage is RecordStage.RUNNING:
+            self.set_stage(record, RecordStage.BUFFERED)
+            self.apply_early()
 
     def set_stage(self, record: PendingRecord, stage: RecordStage) -> None:
         at = record.work.at
         if stage is RecordStage.BUFFERED:
-            self.buffered[record] = None
-        else:
-            self.buffered.pop(record, None)
-            if record.work in self.contention.in_turn:
-                self.contention.in_turn.remove(record.work)
+            self.buffered.add(record)
+        elif record.stage is RecordStage.BUFFERED:
+            self.discard(record)
         if stage is RecordStage.APPLIED:
             self._applied.append(record)
         at.queue.set_stage(record, stage)
-        at.agent.on_change(at)
+        at.agent.on_change(record)
+
+    def discard(self, record: PendingRecord) -> None:
+        """Forget the buffered effects of a record, if it has any."""
+        self.buffered.discard(record)
+        if record.work in self.contention.in_turn:
+            self.contention.in_turn.remove(record.work)
 
     # -- reads --
 
@@ -94,11 +105,13 @@ class EffectApplier(EpochListener):
 
         Otherwise all records that update a total during one commit would conflict.
         """
-        found = None
-        for record in self._iter_early_records():
-            if record.work.run.number == number:
-                found = record.work.effects.writes.get(entry_id, found)
-        return found
+        if (writers := self.buffered.get_writers(number, entry_id)) is None:
+            return None
+        last: PendingRecord | None = next(reversed(writers))
+        if not self._is_early(last):
+            early = [each for each in self._iter_early_records() if each in writers]
+            last = early[-1] if early else None
+        return last and last.work.effects.writes[entry_id]
 
     def check_reads(self, record: PendingRecord) -> bool:
         """Return whether a buffered record's reads still hold. If not, it runs again."""
@@ -127,15 +140,22 @@ class EffectApplier(EpochListener):
         partition = record.work.at.partition
         return self.failures.policy.count_failed_attempts(partition, Offset(record.offset))
 
+    def _is_early(self, record: PendingRecord, earlier: Container[object] = ()) -> bool:
+        """Return whether a record can take effect before its turn, after the ``earlier`` ones."""
+        at = record.work.at
+        return (
+            (record.is_next_of_key or record.predecessor in earlier)
+            and at.owned.is_set()
+            and not self.failures.isolation.inputs[at.partition].is_held_by_sink
+            and not self.must_wait_for_turn(record)
+        )
+
     def _iter_early_records(self) -> Iterator[PendingRecord]:
-        inputs, passed = self.failures.isolation.inputs, set[PendingRecord]()
-        for record in [*self.buffered]:
-            at = record.work.at
-            if (
-                (record.is_next_of_key or record.predecessor in passed)
-                and at.owned.is_set()
-                and not (inputs[at.partition].is_held_by_sink or self.must_wait_for_turn(record))
-            ):
+        if self.failures.context.upgrade_policy.is_shadow:
+            return  # This saves a scan for each record.
+        passed = set[PendingRecord]()
+        for record in [*self.buffered.records]:
+            if self._is_early(record, passed):
                 passed.add(record)
                 yield record
 
@@ -143,21 +163,29 @@ class EffectApplier(EpochListener):
     def has_early_records(self) -> bool:
         return any(self._iter_early_records())
 
+    @property
+    def _is_open(self) -> bool:
+        return self.failures.inbox.is_open and self._gate.only is None
+
     def apply_early(self) -> None:
         """Apply all buffered records that the open transaction can take now."""
-        gate, failures = self._gate, self.failures
-        self.contention.in_turn = [each.work for each in self.buffered if self._keeps_tables(each)]
-        if not (self.buffered and failures.inbox.is_open) or gate.only is not None:
-            return
+        reserving = self.buffered.reserving
+        self.contention.in_turn = [each.work for each in reserving if self._keeps_tables(each)]
+        if self.buffered.records and self._is_open:
+            self._apply_in_order(self._iter_early_records())
+
+    def _apply_in_order(self, records: Iterable[PendingRecord]) -> None:
         blocked = set[str]()
-        with failures.stores.abandon_if_damaged():
-            for record in self._iter_early_records():
-                if failures.is_attempt_void:
+        with self.failures.stores.abandon_if_damaged():
+            for record in records:
+                if self.failures.is_attempt_void:
                     return
-                work, tables = record.work, record.work.effects.tables
-                if tables & blocked or self._is_blocked(record):
+                work = record.work
+                tables = work.effects.tables
+                if tables & blocked or self._is_blocked(work, tables):
                     blocked |= tables  # Later records may have read this one's writes.
-                elif work.is_marked:  # by another owner, or in a commit with an unknown outcome
+                elif work.at.agent.marks.has(work.run, work.index):
+                    # Another owner has applied it, or a commit whose outcome was unknown.
                     self.set_stage(record, RecordStage.DONE)
                 elif record.is_next_of_key and self.check_reads(record):
                     copy_context().run(self._apply_and_mark, record)
@@ -166,11 +194,10 @@ class EffectApplier(EpochListener):
         """Return whether a record's reservation lasts until its turn, which is next."""
         work = record.work
         is_next = record.offset <= work.at.head and work.at.owned.is_set()
-        return work.conflicts >= CONFLICTS_MAX and is_next and self.must_wait_for_turn(record)
+        return is_next and self.must_wait_for_turn(record)
 
-    def _is_blocked(self, record: PendingRecord) -> bool:
-        work = record.work
-        return self.contention.is_in_use(work.effects.tables) or any(
+    def _is_blocked(self, work: RecordWork, tables: set[str]) -> bool:
+        return self.contention.is_in_use(tables) or any(
             each.run.number == work.run.number
             and each.sequence < work.sequence
             and not each.effects.reads.keys().isdisjoint(work.effects.writes)
@@ -190,15 +217,12 @@ class EffectApplier(EpochListener):
         batch = InFlightBatch(work.run, self._gate.attempt_id, readers=0)
         event = RecordEvent(agent.channel, batch, work.index, None)
         current_event_ref.set(CurrentRecordWeakRef(event))
-        culprits = FailureOffsetRange.from_offset(batch.partition, record.offset)
-        in_flight = DeliveredRecords(batch, culprits, is_finished=False, record=event)
-        reader = StreamReader(lambda: in_flight, agent=agent.name)
         try:
-            if any(self.dispatcher.try_add(agent.sinks, e, reader) for e in work.effects.rows):
+            if work.effects.rows and not self._try_add_rows(work, event):
                 self._defer(record, event, "a sink does not accept a row")
                 return
             _apply_writes_and_sends(work.effects)
-            agent.finished.update([work.mark])
+            agent.marks.add(work.run, work.index)
         except Exception as error:  # noqa: BLE001 - it recurs in turn, where on_error applies
             self._defer(record, event, str(error))
             return
@@ -208,13 +232,20 @@ class EffectApplier(EpochListener):
         self._has_suspect |= self._count_failed_attempts(record) is not None
         self._gate.progress.set()
 
+    def _try_add_rows(self, work: RecordWork, event: RecordEvent) -> bool:
+        agent = work.at.agent
+        culprits = FailureOffsetRange.from_offset(event.batch.partition, event.offset)
+        in_flight = DeliveredRecords(event.batch, culprits, is_finished=False, record=event)
+        reader = StreamReader(lambda: in_flight, agent=agent.name)
+        return not any(self.dispatcher.try_add(agent.sinks, e, reader) for e in work.effects.rows)
+
     def _defer(self, record: PendingRecord, event: RecordEvent, reason: str) -> None:
         """Take back what was applied of a record, and leave the record for its turn."""
         gate, work = self._gate, record.work
         gate.excluded_records.add(event)
         if not self.failures.is_attempt_void:
             work.in_turn_until_s = math.inf
-            work.at.agent.on_change(work.at)
+            work.at.agent.on_change(record)
         if not event.has_no_sends_or_writes:
             mark_attempt_uncommittable(gate, StaleAttempt(f"{work.at.agent.name}: {reason}"))
         if gate.rejected is not None:
@@ -229,10 +260,8 @@ class EffectApplier(EpochListener):
             work.effects.tables
         ):
             await asyncio.sleep(BUSY_S)
-        if work.is_marked:
-            del agent.finished[work.mark[0]]
-            if record.stage < RecordStage.APPLIED:
-                self.set_stage(record, RecordStage.DONE)
+        if agent.marks.try_remove(work.run, work.index) and record.stage < RecordStage.APPLIED:
+            self.set_stage(record, RecordStage.DONE)
         if record.stage >= RecordStage.APPLIED:
             return
         if record.stage is not RecordStage.BUFFERED or not self.check_reads(record):
@@ -248,6 +277,11 @@ class EffectApplier(EpochListener):
 
     # -- the end of an epoch --
 
+    def write_marks(self) -> None:
+        """Add the marks to the transaction, which takes no further records (INV-EPOCH-3)."""
+        for marks in self.marks:
+            marks.write()
+
     def on_commit(self, ended: EpochEnded) -> None:
         del ended
         self._has_suspect = False
@@ -259,6 +293,8 @@ class EffectApplier(EpochListener):
     def on_abort(self, ended: EpochEnded) -> None:
         del ended
         self._has_suspect = False
+        for marks in self.marks:
+            marks.on_abort()
         for work in [each.work for each in self._applied]:
             work.aborts += 1
             if work.aborts >= _ABORTS_MAX:
@@ -272,7 +308,7 @@ class EffectApplier(EpochListener):
         self._applied = [each for each in self._applied if each.work.at not in partitions]
         for record in undone:
             record.stage = RecordStage.BUFFERED
-        self.buffered = dict.fromkeys(undone) | self.buffered
+        self.buffered = BufferedRecords([*undone, *self.buffered.records])
 
 
 def _apply_writes_and_sends(effects: BufferedEffects) -> None:

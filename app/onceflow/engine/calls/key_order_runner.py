@@ -10,17 +10,17 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable, Iterable, Iterator
-from contextvars import copy_context
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import TYPE_CHECKING, Final
 
 from onceflow.decisions.call_throttling import CallAttempt
 from onceflow.decisions.error_policy import AbortAndRetry, FailureKind
 from onceflow.decisions.key_order import RecordStage
 from onceflow.engine.calls.call_pacing import CallPacer, TimedCallThrottle
 from onceflow.engine.calls.earlier_offsets import take_earlier_offset
+from onceflow.engine.calls.key_order_calls import AgentCall, AgentCalls, AgentInstance, StepRunner
 from onceflow.engine.calls.pending_record import (
     KeyOrderedAgent,
     PendingPartition,
@@ -31,10 +31,7 @@ from onceflow.engine.execution.commit_event_queue import EpochEnded
 from onceflow.engine.execution.detached_event import BufferedEffects, DetachedEvent
 from onceflow.engine.execution.record_event import RecordEvent, identify_failure_suspects
 from onceflow.engine.execution.stream_reader import InFlightBatch, StreamReader
-from onceflow.engine.execution.topic_subscription import explain_decode_error
-from onceflow.engine.failures.call_observer import observe_async_call
 from onceflow.engine.failures.service_errors import read_retry_after_s
-from onceflow.environment import env
 from onceflow.errors import ProcessingError
 from onceflow.ids import MIN_OFFSET, AttemptId, Offset, OnRetriesExhausted, Partition
 from onceflow.kafka.records import RecordRun
@@ -50,20 +47,11 @@ if TYPE_CHECKING:
 _BUFFERED_RECORDS_MAX: Final = 100
 """While so many finished records wait for a transaction, only a partition's first record starts."""
 
+_GATHER_S: Final = 0.005
+"""How long applied records gather while others are ready, so that the offset passes them together.
 
-class AgentInstance(Protocol):
-    """A running call of the agent's function."""
-
-    index: int
-    task: asyncio.Task[None]
-
-    async def wait_until_reading(self) -> None:
-        """Wait for the code before the agent's loop."""
-
-    async def process(
-        self, event: DetachedEvent, may_run: asyncio.Event, on_finished: Callable[[], None]
-    ) -> BaseException | None:
-        """Run the loop's body, and return its error. ``on_finished`` is called as it succeeds."""
+They have taken effect, so only a watermark can wait for this.
+"""
 
 
 @dataclass(eq=False)
@@ -80,11 +68,15 @@ class KeyOrderRunner:
     applier: EffectApplier
 
     def __post_init__(self) -> None:
-        self.name, self.agent.on_change = self.agent.name, self._on_change
+        self.name, self.agent.on_change = self.agent.name, self._on_stage_changed
         self._context = self.intake.context
-        self._decode, self._values_of = self.agent.channel.reading()
         self._partitions: dict[Partition, PendingPartition] = {}
-        self._tasks: dict[PendingRecord, asyncio.Task[None]] = {}
+        self._slots: dict[PendingRecord, asyncio.Task[None] | None] = {}
+        """The started records. Only those that had to wait before their call have a task."""
+        self._steps = StepRunner(self.applier.failures)
+        self._calls = AgentCalls(self, self._steps, self.calls.track_task)
+        self._gathering: dict[PendingPartition, asyncio.TimerHandle] = {}
+        self._checked_tables: dict[str, object] = {}
         self._throttle = TimedCallThrottle(self.concurrency, self._schedule_starts)
         self._probe: PendingRecord | None = None
         self._failed: set[PendingRecord] = set()
@@ -92,11 +84,8 @@ class KeyOrderRunner:
         self._due: dict[PendingRecord, None] = {}
         """The failed records whose backoffs have ended, in that order."""
         self._has_retried_last = False
-        self._idle: list[AgentInstance] = []
-        self._free_indexes = [*reversed(range(self.concurrency))]
-        self._variables = copy_context()
         self._suspended: set[Partition] = set()
-        self._is_start_scheduled = self._is_draining = self._has_set_up = False
+        self._is_start_scheduled = self._is_draining = False
         self.is_halted = False
         """Whether the agent has turned out to need a transaction, so no further run counts."""
         self._is_retired = False
@@ -115,8 +104,9 @@ class KeyOrderRunner:
             return
         if (at := self._partitions.get(run.partition)) is None:
             at = self._partitions[run.partition] = PendingPartition(self.agent, run.partition)
+        batch = InFlightBatch(run, AttemptId(0, 0), readers=0)
         for index, offset in enumerate(run.offsets):
-            at.queue.add(offset, run.keys[index], RecordWork(at, run, index))
+            at.queue.add(offset, run.keys[index], RecordWork(at, run, index, batch))
         self._schedule_starts()
 
     def count_deliverable(self, run: RecordRun) -> int:
@@ -147,18 +137,29 @@ class KeyOrderRunner:
             and self.applier.check_reads(record)
         )
 
-    async def finish(self, event: RecordEvent, reader: StreamReader) -> None:
+    def finish(self, event: RecordEvent, reader: StreamReader) -> Awaitable[None]:
         """Process a record for the agent's subscription."""
         record = self._partitions[event.batch.partition].queue.records[event.offset]
-        await self.applier.finish(record, reader)
+        return self.applier.finish(record, reader)
 
     def on_reader_idle(self, cursor: SubscriptionCursor) -> None:
-        if self.applier.buffered:
+        if self.applier.buffered.records:
             self._schedule_starts()
             for at in self._partitions.values() if cursor.owner == self.name else ():
                 self._on_change(at)
 
+    def _on_stage_changed(self, record: PendingRecord) -> None:
+        at = record.work.at
+        if record.stage is not RecordStage.APPLIED or not at.queue.may_have_ready:
+            self._on_change(at)
+            return
+        if at not in self._gathering:
+            self._gathering[at] = self._steps.call_later(_GATHER_S, self._on_change, at)
+        self._schedule_starts()
+
     def _on_change(self, at: PendingPartition) -> None:
+        if (timer := self._gathering.pop(at, None)) is not None:
+            timer.cancel()
         if at.owned.is_set():
             self.calls.schedule_delivery(at.partition)
         self._schedule_starts()
@@ -168,19 +169,19 @@ class KeyOrderRunner:
     def _schedule_starts(self) -> None:
         if not self._is_start_scheduled:
             self._is_start_scheduled = True
-            self.calls.track_task(self._variables.run(asyncio.create_task, self._start_records()))
+            self._steps.call_soon(self._start_records)
 
-    async def _start_records(self) -> None:
+    def _start_records(self) -> None:
         """Fill the free slots. The partitions take turns."""
         self._is_start_scheduled = False
         self.applier.apply_early()
-        buffered = sum(each.work.at.agent is self.agent for each in self.applier.buffered)
+        buffered = self.applier.buffered.counts.get(self.agent, 0)
         is_full = buffered >= max(self.concurrency, _BUFFERED_RECORDS_MAX)
         turns = [*filter(self._may_start, self._partitions.values())]
         ready = self._iter_ready(turns, is_full=is_full)
-        if not is_full and len(self._tasks) + len(self._due) >= self.concurrency:
+        if not is_full and len(self._slots) + len(self._due) >= self.concurrency:
             self._start_probe()  # Or the retries would take every slot.
-        while len(self._tasks) + self._throttle.reserved < self.concurrency:
+        while len(self._slots) + self._throttle.reserved < self.concurrency:
             if (record := self._choose_next(ready)) is None:
                 break
             self._start(record)
@@ -192,7 +193,7 @@ class KeyOrderRunner:
     ) -> Iterator[PendingRecord]:
         for at in turns:
             record = at.queue.find_ready()
-            if record and record not in self._tasks and (not is_full or record.offset <= at.head):
+            if record and record not in self._slots and (not is_full or record.offset <= at.head):
                 self._partitions[at.partition] = self._partitions.pop(at.partition)
                 turns.append(at)
                 yield record
@@ -200,8 +201,7 @@ class KeyOrderRunner:
     def _choose_next(self, ready: Iterator[PendingRecord]) -> PendingRecord | None:
         """Prefer a retry, but leave every other start to the others if it fails on its own."""
         throttle = self._throttle
-        due = (e for e in self._due if e not in self._tasks and self._may_start(e.work.at))
-        retry = next(due, None)
+        retry = self._find_retry() if self._due else None
         is_retry_next = retry is not None and not (
             self._has_retried_last and throttle.is_isolated(retry.work.at.partition, retry.offset)
         )
@@ -210,32 +210,51 @@ class KeyOrderRunner:
             self._has_retried_last = record is retry
         return record
 
+    def _find_retry(self) -> PendingRecord | None:
+        due = (e for e in self._due if e not in self._slots and self._may_start(e.work.at))
+        return next(due, None)
+
     def _start_probe(self) -> None:
         """Run a record in a slot that failed records hold back."""
         throttle, partitions = self._throttle, self._partitions
         if not (throttle.reserved or throttle.is_paused or self._has_suspect_due()):
             return
-        if self._probe is not None or len(self._tasks) >= self.concurrency:
+        if self._probe is not None or len(self._slots) >= self.concurrency:
             return
         found = throttle.find_probe(
             [at.partition for at in partitions.values() if self._may_start(at)],
             lambda each, newest: partitions[each].queue.iter_ready(is_newest_first=newest),
             lambda each, offset: partitions[each].queue.records[offset].key,
         )
-        if found and (record := partitions[found[0]].queue.records[found[1]]) not in self._tasks:
-            self._probe = record
-            self._start(record)
+        if found and (record := partitions[found[0]].queue.records[found[1]]) not in self._slots:
+            self._start(record, is_probe=True)
 
     def _has_suspect_due(self) -> bool:
         return not all(self._throttle.is_isolated(e.work.at.partition, e.offset) for e in self._due)
 
-    def _start(self, record: PendingRecord) -> None:
+    def _start(self, record: PendingRecord, *, is_probe: bool = False) -> None:
+        """Give a record a slot, and try it once."""
+        work = record.work
+        event = self._build_event(work)
         self._failed.discard(record)
         self._due.pop(record, None)
-        record.work.at.queue.set_stage(record, RecordStage.RUNNING)
-        task = self._tasks[record] = asyncio.create_task(self._run(record))
-        task.add_done_callback(partial(self._free_slot, record))
-        self.calls.track_task(task)
+        self._slots[record] = None
+        if is_probe:
+            self._probe = record
+        work.at.queue.set_stage(record, RecordStage.RUNNING)
+        if event is None:
+            self.applier.set_stage(record, RecordStage.DONE)
+            self._steps.call_soon(self._free_slot, record)
+        elif self._must_wait(work):
+            task = self._slots[record] = asyncio.create_task(self._wait_and_call(record, event))
+            task.add_done_callback(lambda _: self._free_slot(record))
+            self.calls.track_task(task)
+        else:
+            self._begin_call(self._calls.idle.pop(), record, event, self._free_slot)
+
+    def _must_wait(self, work: RecordWork) -> bool:
+        contention = self.applier.contention
+        return not self._calls.idle or self.pacer.has_limit or contention.must_take_turn(work)
 
     def _may_start(self, at: PendingPartition) -> bool:
         return at.owned.is_set() and not (
@@ -247,8 +266,8 @@ class KeyOrderRunner:
             or self.intake.inputs[at.partition].is_held_by_sink
         )
 
-    def _free_slot(self, record: PendingRecord, _: object) -> None:
-        del self._tasks[record]
+    def _free_slot(self, record: PendingRecord) -> None:
+        del self._slots[record]
         if record is self._probe:
             self._probe = None
         if record.stage is RecordStage.RUNNING and record not in self._failed:
@@ -257,140 +276,76 @@ class KeyOrderRunner:
 
     # -- runs --
 
-    async def _run(self, record: PendingRecord) -> None:
-        """Try a record once."""
-        work = record.work
-        with self.applier.failures.stores.abandon_if_damaged():
-            if not self._may_start(work.at):
-                return
-            if (event := self._build_event(work)) is None:
-                self.applier.set_stage(record, RecordStage.DONE)
-                return
-            if (instance := await self._take_instance(event)) is None:
-                await asyncio.sleep(REFUSED_BACKOFF_S)
-                return
-            try:
-                async with self.applier.contention.take_turn(work, event.effects):
-                    await self.pacer.wait_for_turn()
-                    if self._may_start(work.at):
-                        await self._call(instance, record, event)
-            finally:
-                self._return_instance(instance)
+    async def _wait_and_call(self, record: PendingRecord, event: DetachedEvent) -> None:
+        """Wait for an instance, for the record's tables and for the rate limit."""
+        if (instance := await self._calls.take_instance(event)) is None:
+            await asyncio.sleep(REFUSED_BACKOFF_S)
+            return
+        ended = asyncio.Event()
+        has_begun = False
+        try:
+            async with self.applier.contention.take_turn(record.work, event.effects):
+                await self.pacer.wait_for_turn()
+                if self._may_start(record.work.at):
+                    has_begun = True
+                    self._begin_call(instance, record, event, lambda _: ended.set())
+                    await ended.wait()
+        finally:
+            if not has_begun:
+                self._calls.return_instance(instance)
 
     def _build_event(self, work: RecordWork) -> DetachedEvent | None:
         """Return None if the record has taken effect already, or the subscription will skip it."""
         run, index = work.run, work.index
         is_skipped = self.calls.is_record_for_other_agents(self.name, run, index)
-        if is_skipped or run.offsets[index] in run.untimed or work.is_marked:
+        if is_skipped or run.offsets[index] in run.untimed or self.agent.marks.has(run, index):
             return None
-        batch = InFlightBatch(run, AttemptId(0, 0), readers=0)
-        event = DetachedEvent(self.agent.channel, batch, index, None)
+        event = DetachedEvent(self.agent.channel, work.batch, index, None)
         event.agent = self.name
+        event.checked_tables = self._checked_tables
         event.effects = BufferedEffects()
-        event.find_buffered = partial(self.applier.find_buffered, run.number)
+        event.find_buffered = self.applier.find_buffered
         event.is_owned = work.at.owned.is_set
         prefix = self._context.record_id_prefixes.get(run.topic, run.topic)
-        event.earlier_offset = take_earlier_offset(self.agent.finished, event, prefix)
+        event.earlier_offset = take_earlier_offset(self.agent.marks.table, event, prefix)
         return event
 
-    async def _take_instance(self, event: DetachedEvent) -> AgentInstance | None:
-        """Return None if the set-up has failed, although it succeeded for an earlier instance."""
-        if self._idle:
-            return self._idle.pop()
-        instance = self.create_instance(self._free_indexes.pop())
-        self.calls.track_task(instance.task)
-        try:
-            await instance.wait_until_reading()
-        except asyncio.CancelledError:
-            instance.task.cancel()
-            self._return_instance(instance)
-            raise
-        except Exception as error:
-            if self.is_halted:
-                return None
-            if not self._has_set_up:
-                raise
-            self._return_instance(instance)
-            dead_letters = self.applier.failures.dead_letters
-            dead_letters.report_failure(identify_failure_suspects(event), error)
-            return None
-        self._has_set_up = True
-        return instance
-
-    def _return_instance(self, instance: AgentInstance) -> None:
-        if instance.task.done() or instance.task.cancelling():
-            instance.task.cancel()
-            self._free_indexes.append(instance.index)
-        else:
-            self._idle.append(instance)
-
-    async def _call(
-        self, instance: AgentInstance, record: PendingRecord, event: DetachedEvent
+    def _begin_call(
+        self,
+        instance: AgentInstance,
+        record: PendingRecord,
+        event: DetachedEvent,
+        on_ended: Callable[[PendingRecord], None],
     ) -> None:
-        """Run the loop's body."""
-        work, begun_s, kind = record.work, env.monotonic(), None
         attempt = self._throttle.begin_attempt(
-            work.at.partition, [record.offset], [record.key], is_probe=record is self._probe
+            record.work.at.partition, [record.offset], [record.key], is_probe=record is self._probe
         )
-        try:
-            self.decode_value(event)
-        except Exception as undecodable:  # noqa: BLE001 - loop root: on_error decides
-            attempt.is_probe = False  # The service has not seen it.
-            self._on_failure(record, attempt, event, undecodable, FailureKind.REFUSED)
-            return
-        work.at.running += 1
-        policy = self.applier.failures.policy
-        with observe_async_call(
-            policy, self.name, work.at.partition, [record.offset], instance.task
-        ) as conclude:
-            try:
-                async with asyncio.timeout(self.timeout_s):
-                    on_finished = partial(self._on_finished, record, attempt, event)
-                    error = await instance.process(event, work.at.owned, on_finished)
-            except TimeoutError:
-                kind = FailureKind.TOO_SLOW
-                error = TimeoutError(f"the record took longer than call_timeout_s={self.timeout_s}")
-            finally:
-                work.at.running -= 1
-                has_finished, event.live = not event.live, False
-                if not has_finished:
-                    instance.task.cancel()
-            if has_finished or error is not None:
-                conclude(None if has_finished else error)
-        took_s = env.monotonic() - begun_s
-        self._context.metrics.update(metric_definitions.CALL_DURATION, took_s, self.name)
-        if not has_finished and error is not None:
-            self._on_failure(record, attempt, event, error, kind)
+        self._calls.begin(AgentCall(record, event, instance, attempt, on_ended))
+
+    def _cancel_attempt(self, record: PendingRecord) -> None:
+        if (call := self._calls.running.get(record)) is not None:
+            self._calls.withdraw(call)
+        elif (task := self._slots[record]) is not None:
+            task.cancel()
 
     def decode_value(self, event: RecordEvent) -> None:
-        run, index = event.batch.run, event.index
-        try:
-            event.value = self._decode(self._values_of(run)[index])
-        except Exception as error:
-            if (
-                explained := explain_decode_error(event.channel, run.values[index], error)
-            ) is error:
-                raise
-            raise explained from error
+        self._calls.decode_value(event)
 
-    def _on_finished(
-        self, record: PendingRecord, attempt: CallAttempt, event: DetachedEvent
-    ) -> None:
-        event.live, failures = False, self.applier.failures
-        if not (self.is_halted or event.effects.is_void or failures.stores.has_damaged_store):
-            self._throttle.on_success(attempt)
-            if record.work.failures:
+    def on_success(self, call: AgentCall) -> None:
+        """Take the effects of a loop body that has reached its end."""
+        effects = call.event.effects
+        failures = self.applier.failures
+        if not (self.is_halted or effects.is_void or failures.stores.has_damaged_store):
+            self._throttle.on_success(call.attempt)
+            if call.record.work.failures:
                 failures.policy.on_retry_succeeded(self.name)
-            self.applier.add(record, event.effects)
+            self.applier.add(call.record, effects)
 
-    def _on_failure(
-        self,
-        record: PendingRecord,
-        attempt: CallAttempt,
-        event: DetachedEvent,
-        error: BaseException,
-        kind: FailureKind | None,
-    ) -> None:
+    def on_failure(self, call: AgentCall, error: BaseException, kind: FailureKind | None) -> None:
+        """Retry the record of a failed call later, or give it up."""
+        record = call.record
+        event = call.event
+        attempt = call.attempt
         if self.is_halted or event.effects.is_void or not event.is_owned():
             return
         self._context.metrics.update(metric_definitions.CALL_FAILURES, 1, self.name)
@@ -452,7 +407,7 @@ class KeyOrderRunner:
 
     @property
     def is_busy(self) -> bool:
-        return bool(self._tasks or self._failed)
+        return bool(self._slots or self._failed)
 
     def on_commit(self, ended: EpochEnded) -> None:
         for at in self._select(each.partition for each in ended.inputs):
@@ -467,12 +422,12 @@ class KeyOrderRunner:
 
     def _forget(self, at: PendingPartition, end: float) -> None:
         for record in at.queue.pop_before(end):
-            self.applier.buffered.pop(record, None)
+            self.applier.discard(record)
             self._failed.discard(record)
             self._due.pop(record, None)
             self._throttle.forget_records(at.partition, [record.offset])
-            if record in self._tasks:
-                self._tasks[record].cancel()
+            if record in self._slots:
+                self._cancel_attempt(record)
 
     def prepare_handover(self, partitions: frozenset[Partition]) -> bool:
         leaving = [at for at in self._select(partitions) if at.owned.is_set()]
@@ -485,6 +440,9 @@ class KeyOrderRunner:
         self._suspended |= partitions
 
     def drop_partitions(self, partitions: frozenset[Partition]) -> None:
+        for partition in partitions:
+            if partition.topic in self.agent.channel.topics:
+                self.agent.marks.on_dropped(partition.number)
         self.applier.take_back(selected := self._select(partitions))
         for at in selected:
             at.owned.clear()
@@ -497,8 +455,9 @@ class KeyOrderRunner:
             if not at.owned.is_set():
                 self._forget(self._partitions.pop(at.partition), math.inf)
         if self._context.is_stopping or self._is_retired:
-            for task in (*self._tasks.values(), *[each.task for each in self._idle]):
-                task.cancel()
+            for record in [*self._slots]:
+                self._cancel_attempt(record)
+            self._calls.stop()
 
     def begin_drain(self) -> None:
         self._is_draining = True

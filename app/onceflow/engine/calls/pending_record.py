@@ -6,11 +6,11 @@ import asyncio
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
-from zlib import crc32
 
 from onceflow.decisions.key_order import KeyedRecord, KeyOrderQueue
+from onceflow.engine.calls.finished_marks import FinishedMarks
 from onceflow.engine.execution.detached_event import BufferedEffects
-from onceflow.engine.stores.table_base import StoredTable
+from onceflow.engine.execution.stream_reader import InFlightBatch
 from onceflow.ids import MIN_OFFSET, Partition
 from onceflow.kafka.records import RecordRun
 
@@ -24,16 +24,16 @@ class KeyOrderedAgent:
 
     Fields:
         channel: Its subscription to its pending topic.
-        finished: Marks the records that have taken effect, until the offset passes them.
+        marks: Has the records that have taken effect, until the offset passes them.
         sinks: Its two-phase-commit and outbox sinks.
-        on_change: Called when one of its partitions may have records to start or to deliver.
+        on_change: Called when the stage of a record may let others start or be delivered.
     """
 
     name: str
     channel: SubscribedTopic
-    finished: StoredTable
+    marks: FinishedMarks
     sinks: Sequence[Any]
-    on_change: Callable[[PendingPartition], None] = field(init=False)
+    on_change: Callable[[PendingRecord], None] = field(init=False)
 
 
 @dataclass(eq=False)
@@ -61,6 +61,7 @@ class RecordWork:
     """The content of a pending record, and the outcome of its attempts.
 
     Fields:
+        batch: What the events of its attempts refer to. It belongs to no transaction.
         effects: Those of its last finished run. They are kept until they are committed.
         sequence: Orders the runs of a worker by their ends.
         in_turn_until_s: Until this monotonic time, it takes effect only in offset order.
@@ -69,31 +70,13 @@ class RecordWork:
     at: PendingPartition
     run: RecordRun
     index: int
+    batch: InFlightBatch
     effects: BufferedEffects = field(init=False)
     sequence: int = 0
     failures: int = 0
     conflicts: int = 0
     aborts: int = 0
     in_turn_until_s: float = 0
-
-    @property
-    def mark(self) -> tuple[str, int]:
-        return compute_mark(self.run, self.index)
-
-    @property
-    def is_marked(self) -> bool:
-        key, checksum = self.mark
-        return self.at.agent.finished.parts[self.run.number].get_value(key) == checksum
-
-
-def compute_mark(run: RecordRun, index: int) -> tuple[str, int]:
-    """Return a record's entry in the table of finished records.
-
-    The checksum tells it from a record at the same offset of a recreated topic.
-    """
-    checksum = crc32(run.values[index] or b"", crc32(run.keys[index] or b""))
-    key = f"{run.topic}-{run.number}-{run.offsets[index]}"
-    return key, crc32(b"%d" % run.kafka_timestamps[index], checksum)
 
 
 type PendingRecord = KeyedRecord[RecordWork]

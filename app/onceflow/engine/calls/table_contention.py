@@ -70,6 +70,8 @@ class TableContention:
 
     def is_held_back(self, partition: Partition) -> bool:
         """Return whether an ordinary agent of ``partition`` has to wait for a reservation."""
+        if not (self._reserved or self.in_turn):
+            return False
         kept = [each.effects.tables for each in self.in_turn if each.run.number == partition.number]
         tables = set(self._reserved.get(partition.number, ())).union(*kept)
         return bool(tables) and any(
@@ -79,9 +81,9 @@ class TableContention:
 
     def find_protected_table(self, number: int, effects: BufferedEffects) -> str | None:
         """Return a table in which ``effects`` would change what a reserving record has read."""
-        other = self._protected.get(number, effects)
-        reads = () if other is effects else other.reads
-        return next((each[0] for each in effects.writes if each in reads), None)
+        if (other := self._protected.get(number, effects)) is effects:
+            return None
+        return next((each[0] for each in effects.writes if each in other.reads), None)
 
     def _has_delivered_records(self, number: int) -> bool:
         """Return whether an agent that is held back has yet to finish what it has received."""
@@ -103,12 +105,18 @@ class TableContention:
                 "record's calls are repeated, and other users of the table wait for it",
             )
 
+    def must_take_turn(self, work: RecordWork) -> bool:
+        """Return whether a record has to wait for a reservation, or to make one."""
+        reserved = self._reserved.get(work.run.number)
+        is_held_back = reserved is not None and self._uses(work.at.agent.name, reserved)
+        return is_held_back or work.conflicts >= CONFLICTS_MAX
+
     @asynccontextmanager
     async def take_turn(self, work: RecordWork, effects: BufferedEffects) -> AsyncGenerator[None]:
         """Wait for earlier reservations, and make one if the record needs it."""
         number = work.run.number
         if work.conflicts < CONFLICTS_MAX:
-            if self._uses(work.at.agent.name, self._reserved.get(number, ())):
+            if self.must_take_turn(work):
                 async with self._turns[number]:
                     pass
             yield

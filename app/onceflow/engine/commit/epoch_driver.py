@@ -568,6 +568,7 @@ class EpochDriver:
             self._report_in_flight_records_done()
 
     def _report_in_flight_records_done(self) -> None:
+        self.pending_effects.write_marks()
         offsets: dict[Partition, Offset] = dict(self.machine.committed_offsets)
         for partition, position in self.gate.get_commit_offsets().items():
             if position > offsets[partition]:

@@ -50,6 +50,7 @@ class DetachedEvent(RecordEvent[Any]):
     """The event that `faust.current_event()` returns in an agent with ``in_order="key"``.
 
     Attributes:
+        checked_tables: The tables that the agent's records are known to be allowed to use.
         earlier_offset: The offset that the record had before a restore, if any.
         find_buffered: Returns an entry that a finished record is about to write, if any.
         is_owned: Returns whether this worker has the record's partition at the moment.
@@ -57,9 +58,10 @@ class DetachedEvent(RecordEvent[Any]):
     """
 
     agent: str
+    checked_tables: dict[str, object]
     earlier_offset: int | None = None
     effects: BufferedEffects
-    find_buffered: Callable[[EntryId], TableEntry | None]
+    find_buffered: Callable[[int, EntryId], TableEntry | None]
     is_owned: Callable[[], bool]
     reject: Callable[[str], NoReturn]
 

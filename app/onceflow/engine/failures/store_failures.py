@@ -13,8 +13,8 @@ at any time, and would get wrong values from one that is half restored.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator
-from contextlib import contextmanager
+from collections.abc import Callable
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -64,7 +64,7 @@ class StoreFailureHandler:
     @property
     def has_damaged_store(self) -> bool:
         """Whether a damaged store is still open. Any failure may then be its consequence."""
-        return any(store.is_open for store in self._damaged.values())
+        return bool(self._damaged) and any(store.is_open for store in self._damaged.values())
 
     def on_store_failed(self, store: StoreReader, error: OnceflowError) -> None:
         """Handle the error that ``store`` is about to raise. Any thread may call this method."""
@@ -102,15 +102,16 @@ class StoreFailureHandler:
         if not self.context.is_stopping:
             self.context.report_state(WorkerState.RESTORING)
 
-    @contextmanager
-    def abandon_if_damaged(self) -> Generator[None]:
+    def abandon_if_damaged(self) -> AbstractContextManager[None, bool]:
         """End the ``with`` block without an error if it meets a store that awaits its rebuild.
 
         Use this only for work whose results the rebuild discards: all tasks are closed, and
         restored from their changelogs.
         """
-        try:
-            yield
-        except TaskCorrupted:
-            if not self.has_damaged_store:
-                raise
+        return self
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> bool:
+        return isinstance(error, TaskCorrupted) and self.has_damaged_store

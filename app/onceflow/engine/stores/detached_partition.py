@@ -26,19 +26,24 @@ def get_detached_part(table: Any, event: DetachedEvent, *, is_write: bool) -> An
     """Return what stands in for the `TablePartition` of ``event``."""
     if (loop := table.gate.loop).is_other_thread:
         raise WrongThreadError(f"An access to table {table.name}", loop)
-    if not is_plain_table(table) or table.app is not event.app:
+    is_checked = event.checked_tables.get(table.name) is table
+    if not (is_checked or (is_plain_table(table) and table.app is event.app)):
         event.reject(f"uses the table {table.name}, which is not a plain table of its application")
     if not event.is_owned():
         event.effects.is_void = True
         raise StaleAttempt(
             f"Table {table.name} is unavailable during a rebalance. The record will be reprocessed."
         )
-    table.gate.hooks.on_partition_access(event, Access.USES, table.name)
-    if table.is_global or table.materialized_topics:
+    is_read_only = table.is_global or table.materialized_topics
+    if not is_checked:  # Like a grant, this holds for good; see `side_effect_guard`.
+        table.gate.hooks.on_partition_access(event, Access.USES, table.name)
+        if not is_read_only:
+            table.check_copartitioned(event.batch.partition.topic)
+        event.checked_tables[table.name] = table
+    if is_read_only:
         if is_write:
             event.reject(f"writes the global or followed table {table.name}")
         return table.parts.get(event.batch.number)
-    table.check_copartitioned(event.batch.partition.topic)
     return _DetachedPartition(table, table.parts[event.batch.number], event)
 
 
@@ -79,7 +84,9 @@ class _DetachedPartition:
     def _peek_entry(self, cell: _Cell) -> TableEntry:
         """Return the entry as the other records have left it."""
         stored = TableEntry(self.table, cell.key, self.part.read_row(cell.key))
-        return self.event.find_buffered((self.table.name, cell.store_key)) or stored
+        return (
+            self.event.find_buffered(self.part.number, (self.table.name, cell.store_key)) or stored
+        )
 
     def _note_read(self, cell: _Cell, entry: TableEntry) -> TableEntry:
         self.event.effects.reads[self.table.name, cell.store_key] = entry

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from onceflow.decisions.rescale_plan import RescaleStage
 from onceflow.decisions.upgrade.table_manifest import TableDefinition
 from onceflow.engine.calls.earlier_offsets import is_earlier_offset
-from onceflow.engine.calls.pending_record import compute_mark
+from onceflow.engine.calls.finished_marks import compute_mark
 from onceflow.engine.clients.changelog_inspection import DELETE_RETENTION_MS
 from onceflow.engine.clients.rescale_state_storage import encode_rescale_state
 from onceflow.engine.execution.batch_slicing import filter_record_run

@@ -16,7 +16,7 @@ MUTATIONS = (
     Mutation(
         "pending-record-applied-twice",
         "A record that finishes before older ones is not marked, so the next owner applies it too.",
-        Edit(_APPLIER, "agent.finished.update([work.mark])", "pass"),
+        Edit(_APPLIER, "agent.marks.add(work.run, work.index)", "pass"),
         scenario="key_order",
     ),
 )

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 from collections import defaultdict
+from contextlib import suppress
 
 import faust
 import pytest
@@ -357,6 +358,56 @@ async def test_equal_keys_share_a_new_entry(tmp_path):
         await driver.feed("tickets", 7, key="a")
         await driver.settle()
         assert driver.table("history") == {1: [7, 7]}
+
+
+async def test_calls_that_began_later_time_out_too(tmp_path):
+    desk = Desk(call_timeout_s=0.02, on_error="dead_letter", retries_max=0)
+    desk.agent(desk.answer)
+    desk.held[2].clear()
+    desk.held[3].clear()
+    async with TopologyDriver(desk.app, tmp_path) as driver:
+        await driver.feed_many("tickets", [("a", 1), ("a", 2), ("a", 3), ("a", 4)])
+        await driver.settle()
+        assert [each.value for each in driver.outputs("desk-dead-letter")] == [b"2", b"3"]
+        assert outputs(driver) == [[1], [1, 4]]
+
+
+async def test_a_record_is_not_lost_while_an_instance_has_stopped_waiting(tmp_path):
+    desk, is_away, is_back = Desk(), asyncio.Event(), asyncio.Event()
+
+    @desk.agent
+    async def poll(stream):
+        await desk.out.send(value=await anext(stream))
+        with suppress(TimeoutError):
+            async with asyncio.timeout(0):
+                await anext(stream)
+        is_away.set()
+        await is_back.wait()
+        async for number in stream:
+            await desk.out.send(value=number)
+
+    async with TopologyDriver(desk.app, tmp_path) as driver:
+        await driver.feed("tickets", 1, key="a")
+        await driver.settle()
+        await is_away.wait()
+        await driver.feed("tickets", 2, key="a")
+        await commit_until(driver, lambda: get_runtime(desk.app).calls.is_busy)
+        is_back.set()
+        await driver.settle()
+        assert outputs(driver) == [1, 2]
+
+
+async def test_an_instance_that_ends_after_each_record_is_replaced(tmp_path):
+    desk = Desk()
+
+    @desk.agent
+    async def once(stream):
+        await desk.out.send(value=await anext(stream))
+
+    async with TopologyDriver(desk.app, tmp_path) as driver:
+        await driver.feed_many("tickets", [("a", n) for n in range(6)])
+        await driver.settle()
+        assert outputs(driver) == [*range(6)]
 
 
 async def double(stream):
