@@ -463,5 +463,7 @@ def find_transitive_closure(
     found, waiting = set[str](), {*starts}
     while waiting:
         found |= waiting
-        waiting = {name for each in waiting for of in graphs for name in of.get(each, ())} - found
+        # The topics of a merge share one set of neighbours, which is read once.
+        reached = {id(names): names for of in graphs for e in waiting if (names := of.get(e))}
+        waiting = set[str]().union(*reached.values()) - found
     return found

@@ -156,4 +156,7 @@ class WaitGraph:
 def _remove_targets(
     graph: Mapping[str, Collection[str]], targets: Collection[str]
 ) -> dict[str, set[str]]:
-    return {topic: {*awaited}.difference(targets) for topic, awaited in graph.items()}
+    """Topics that share a collection in ``graph`` also share it in the result."""
+    shared = {id(each): each for each in graph.values()}
+    kept = {key: {*each}.difference(targets) for key, each in shared.items()}
+    return {topic: kept[id(awaited)] for topic, awaited in graph.items()}

@@ -468,6 +468,12 @@ class Conductor(FaustConductor):
     def __post_init__(self) -> None:
         self.subscribing = asyncio.Lock()
         """Held while the subscription, or the topics of a pattern, are being changed."""
+        self.changes = 0
+        """Rises whenever the result of `get_cursors` may change."""
+
+    async def on_partitions_assigned(self, assigned: set[TP]) -> None:
+        self.changes += 1
+        await super().on_partitions_assigned(assigned)
 
     @Service.task
     async def _subscriber(self) -> None:
@@ -527,6 +533,7 @@ class Conductor(FaustConductor):
         if topic.value_type is ReqRepResponse:
             get_reply_reader(self.app).subscribe(cast("Topic", topic))
             return
+        self.changes += 1
         is_late = topic not in self._topics
         super().add(topic)
         if (opened := opened_subscriptions.get(None)) is not None:
@@ -580,6 +587,7 @@ class Conductor(FaustConductor):
 
     def remove_subscription(self, topic: Topic) -> None:
         """Remove a subscription that has no readers, so that commits do not wait for it."""
+        self.changes += 1
         cursor = topic.cursor
         for partition, at in get_runtime(self.app).intake.inputs.items():
             if partition.topic in topic.topics:

@@ -522,7 +522,7 @@ class Stream(UnsupportedJoinsMixin[V_co]):
                 return None
             stop = cursor.gate.find_batch_read_limit(batch)
         if cursor.merge is not None and (stop := cursor.find_turn_end(batch, stop)) == start:
-            await cursor.merge.give_way(batch)
+            await cursor.merge.give_way()
             return None
         if (
             cursor.turns is not None

@@ -348,7 +348,7 @@ class SubscriptionCursor:
         if (merge := self.find_merge(batch.partition)) is not None:
             if merge.find_stop(batch, start, start + 1) == start:
                 return False
-            merge.free_until = 0
+            merge.free_until = start + 1
         self.merge = merge
         if pacer.paces:
             pacer.on_begun(batch)
@@ -444,14 +444,14 @@ class SubscriptionCursor:
         if index == len(batch.run.offsets):
             self.finish_batch(batch)
 
-    def pass_over(self, batch: InFlightBatch, index: int) -> None:
-        """Mark a partition's next record as read, on behalf of a reader that does not select it."""
+    def pass_over(self, batch: InFlightBatch, stop: int) -> None:
+        """Do `advance_to` in a partition's next batch, for a reader that skips those records."""
         is_current = self.batch is batch
-        if index + 1 < len(batch.run.offsets):
+        if stop < len(batch.run.offsets):
             if is_current:
-                self.index = index + 1
+                self.index = stop
             else:
-                self.begun[batch] = index + 1
+                self.begun[batch] = stop
             return
         if not is_current:
             self.begun.pop(self.batches.pop_head(batch.partition), None)

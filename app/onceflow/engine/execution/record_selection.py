@@ -8,7 +8,7 @@ over an unselected record where it would otherwise decode it; see also `ordering
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import compress
@@ -25,6 +25,8 @@ if TYPE_CHECKING:
 
 type RecordSelector = Callable[[bytes | None, Mapping[str, bytes | None]], object]
 """Takes the encoded key and the headers of a record, and returns whether to read the record."""
+
+type SelectorArguments = tuple[bytes | None, dict[str, bytes | None]]
 
 
 class Unselected(Exception):  # noqa: N818 - no error
@@ -55,9 +57,7 @@ def _make_strict(raw: bytes | None) -> bytes | None:
     return None if raw is None else _StrictBytes(raw)
 
 
-def read_selector_arguments(
-    records: RecordRun | RecordBatch, index: int
-) -> tuple[bytes | None, dict[str, bytes | None]]:
+def read_selector_arguments(records: RecordRun | RecordBatch, index: int) -> SelectorArguments:
     """Return the key and the headers of a record, as ``select=`` functions get them."""
     pairs = records.headers[index] if records.headers else None
     headers = {name: _make_strict(value) for name, value in pairs or ()}
@@ -97,14 +97,18 @@ class RecordSelection:
 
     def excludes(self, records: RecordRun | RecordBatch, index: int) -> bool:
         """Return whether readers pass over a record. They do not if the function fails on it."""
-        return self.rejects(*read_selector_arguments(records, index))
+        return not self.list_included([read_selector_arguments(records, index)])
 
-    def rejects(self, key: bytes | None, headers: dict[str, bytes | None]) -> bool:
-        """Return `excludes` for the result of `read_selector_arguments`, which stays unchanged."""
-        try:
-            return not self.function(key, headers.copy())
-        except Exception:  # noqa: BLE001 - the reader calls `selects`, which reports the error
-            return False
+    def list_included(self, records: Iterable[SelectorArguments]) -> list[int]:
+        """Return the indexes of the records that are not excluded. The records stay unchanged."""
+        included: list[int] = []
+        for index, (key, headers) in enumerate(records):
+            try:
+                if self.function(key, headers.copy()):
+                    included.append(index)
+            except Exception:  # noqa: BLE001 - the reader calls `selects`, which reports the error
+                included.append(index)
+        return included
 
     def compute_mask(self, records: RecordRun | RecordBatch) -> list[bool]:
         """Return for each record whether it is selected. A failure of the function means no."""

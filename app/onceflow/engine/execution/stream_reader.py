@@ -32,6 +32,7 @@ class InFlightBatch:
         belongs_to: normally None. A rescale can leave a record in the wrong partition. That
             record gets a batch of its own, and this field holds the correct partition, or -1
             if the record needs no forwarding. No agent receives such a batch.
+        selected: the turns that merged readers take in the batch; see `ordering.reader_rotation`.
     """
 
     __slots__ = (
@@ -43,6 +44,7 @@ class InFlightBatch:
         "partition",
         "readers_left",
         "run",
+        "selected",
     )
 
     def __init__(
@@ -61,6 +63,7 @@ class InFlightBatch:
         self.only = only
         self.exhausted_by = exhausted_by
         self.belongs_to: int | None = None
+        self.selected: tuple[object, list[tuple[int, int]]] | None = None
 
     @property
     def next_offset(self) -> int:

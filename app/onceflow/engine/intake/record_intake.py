@@ -209,6 +209,7 @@ class RecordIntake(EpochListener):
         A slice is a group of records that several agents read in lockstep; see `reader_lockstep`.
         """
         self._timer: asyncio.TimerHandle | None = None
+        self._is_table_check_due = False
 
     def _map_wait_reasons(self) -> dict[DeliveryWaitReason, Callable[[InputPartition], int]]:
         """Map each reason to a function that counts the queued records that it lets through."""
@@ -463,7 +464,7 @@ class RecordIntake(EpochListener):
         self.records = self.size_bytes = 0
         self.size_limiter.on_epoch_opened()
         self.waits.on_epoch_opened()
-        self.merged.reset()
+        self.merged.on_epoch_opened()
         self._order_gaps.check_plan(self.context)
         self.watch_positions()
         held = self.get_waiting_partitions(
@@ -564,10 +565,13 @@ class RecordIntake(EpochListener):
         return min(size, self._count_same_recipients(run))
 
     def _on_table_progress(self) -> None:
-        if self._timer is not None:
-            asyncio.get_running_loop().call_soon(
-                self.deliver_waiting_records, DeliveryWaitReason.TABLES
-            )
+        if self._timer is not None and not self._is_table_check_due:
+            self._is_table_check_due = True
+            asyncio.get_running_loop().call_soon(self._check_table_progress)
+
+    def _check_table_progress(self) -> None:
+        self._is_table_check_due = False
+        self.deliver_waiting_records(DeliveryWaitReason.TABLES)
 
     def _recheck_table_waits(self) -> None:
         self._timer = None

@@ -26,7 +26,11 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from onceflow.engine.execution.agent_handoff import AgentHandoff, Turn
 from onceflow.engine.ordering.merge_heads import MergeHeads, Rest, find_lowest_head
-from onceflow.engine.ordering.reader_rotation import list_indexes, pass_to_selecting_reader
+from onceflow.engine.ordering.reader_rotation import (
+    find_selected_turn,
+    list_indexes,
+    pass_over_until,
+)
 from onceflow.ids import MIN_OFFSET
 
 if TYPE_CHECKING:
@@ -71,6 +75,7 @@ class PeerGroup:
 
     Attributes:
         tables: The inputs that tables follow.
+        readers: The subscriptions of all inputs.
         turn_takers: For each subscription, its partitions that are merged with exactly this group.
     """
 
@@ -78,6 +83,7 @@ class PeerGroup:
         self.inputs = {each.partition: each for each in inputs}
         self.heads = MergeHeads(inputs)
         self.tables = [each for each in inputs if each.partition.topic in followed]
+        self.readers = [*{cursor: None for each in inputs for cursor in each.readers}]
         self.turn_takers: dict[SubscriptionCursor, set[Partition]] = {}
 
 
@@ -91,6 +97,7 @@ class MergedInput:
         readers: All subscriptions of the partition.
         group: This input and its *peers*, whose heads it compares with its records.
         groups: All groups that contain this input.
+        awaited: The peer that set the limit in the last `find_stop`, for the reader that asked.
         resting: The subscriptions that have given way, and ask again before they read on.
     """
 
@@ -101,6 +108,7 @@ class MergedInput:
     source: MergeSource
     group: PeerGroup = field(init=False)
     groups: list[PeerGroup] = field(default_factory=list[Any])
+    awaited: MergedInput | None = None
     resting: set[SubscriptionCursor] = field(default_factory=set[Any])
 
     def list_peers(self) -> list[MergedInput]:
@@ -230,8 +238,12 @@ class MergedInput:
 
     def find_stop(self, run: RecordRun, start: int, stop: int) -> int:
         """Return the first index from ``start`` to ``stop`` that must wait for another input."""
-        limit_ms, times_ms = self.find_limit(run.arrived_s)[0], self.get_times(run)
-        return next((each for each in range(start, stop) if times_ms[each] > limit_ms), stop)
+        limit_ms, self.awaited = self.find_limit(run.arrived_s)
+        times_ms = self.get_times(run)
+        for index in range(start, stop):
+            if times_ms[index] > limit_ms:
+                return index
+        return stop
 
     @property
     def is_in_time_order(self) -> bool:
@@ -313,6 +325,7 @@ class MergeReader:
         merged, cursor, run = self._input, self._cursor, batch.run
         merged.resting.discard(cursor)
         merged.unsettle()
+        merged.awaited = None
         if run.topic in cursor.gate.awaited_topics:
             return stop
         if cursor not in merged.cursors:
@@ -368,7 +381,7 @@ class MergeReader:
         gate = self._cursor.gate
         stop = index + 1 if gate.closed or gate.awaited_topics else len(batch.run.offsets)
         self.free_until = self.find_stop(batch, index, stop)
-        return None if self.free_until > index else self.give_way(batch)
+        return None if self.free_until > index else self.give_way()
 
     def _rotate(self, batch: InFlightBatch) -> Any:
         """Give the turn to the next reader of a shared partition; see `reader_rotation`.
@@ -376,22 +389,23 @@ class MergeReader:
         Return something to await, or None if `find_stop` has to decide.
         """
         merged, cursor, run = self._input, self._cursor, batch.run
-        gate, cursors, start = cursor.gate, merged.cursors, cursor.index
+        gate, cursors = cursor.gate, merged.cursors
         is_plain = not batch.only and batch.belongs_to is None and run.topic not in gate.pacer.paces
         if not (is_plain and merged.is_in_time_order and (indexes := list_indexes(cursors, batch))):
             return None
         merged.resting.discard(cursor)
-        limit_ms, times_ms = merged.find_limit(run.arrived_s)[0], merged.get_times(run)
+        start = min(indexes)
         # A callback can become due between the turns of two agents.
-        passes_over = self._has_selections and not gate.hooks.has_punctuator()
-        for index in range(min(indexes), len(times_ms)):
-            if times_ms[index] > limit_ms:
-                break
-            if not passes_over:
-                return self._give_record(cursors[indexes.index(index)], batch, index)
-            if successor := pass_to_selecting_reader(cursors, indexes, batch, index):
-                return self._give_record(successor, batch, index)
-        return None if cursor.batch is batch and cursor.index == start else _NoWait()
+        if self._has_selections and not gate.hooks.has_punctuator():
+            index, reader = find_selected_turn(cursors, indexes, batch)
+        else:
+            index, reader = start, indexes.index(start)
+        stop = merged.find_stop(run, start, min(index + 1, len(run.offsets)))
+        if stop > index:
+            pass_over_until(cursors, indexes, batch, (index, reader))
+            return self._give_record(cursors[reader], batch, index)
+        pass_over_until(cursors, indexes, batch, (stop, 0))
+        return None if stop == start else _NoWait()
 
     def _give_record(self, cursor: SubscriptionCursor, batch: InFlightBatch, index: int) -> Any:
         """Pass the turn. A reader that is sure to run next need not ask for the record again."""
@@ -403,11 +417,12 @@ class MergeReader:
             self._input.resting.discard(cursor)
         return _NoWait() if cursor is self._cursor else self._pass_turn(cursor, batch)
 
-    def give_way(self, batch: InFlightBatch) -> Any:
-        """Pass the turn to the reader that ``batch`` waits for. Return something to await."""
-        cursor, found = self._cursor, self._input.find_next()
-        if found is not None and found[0] is cursor:
-            found = self._input.find_limit(batch.run.arrived_s)[1].find_next()
+    def give_way(self) -> Any:
+        """Pass the turn to the reader that this one waits for. Return something to await.
+
+        Call this right after `find_stop` has refused the next record.
+        """
+        cursor, found = self._cursor, (self._input.awaited or self._input).find_next()
         rival, theirs, _ = found or (cursor, None, 0)
         is_busy = rival.in_progress or rival.collected
         # A subscription with turns may have several readers, and only one could park.

@@ -15,8 +15,8 @@ from bisect import bisect_left, insort
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final, NamedTuple, Protocol
 
-_ASKED_INPUTS_MAX: Final = 2
-"""A merge of so few inputs settles none, because asking the other input is cheaper."""
+_ASKED_INPUTS_MAX: Final = 4
+"""A merge of so few inputs settles none, because asking all of them is cheaper."""
 
 
 class Rest(NamedTuple):

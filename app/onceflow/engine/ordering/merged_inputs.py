@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from bisect import bisect_left
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from itertools import accumulate, repeat
 from typing import TYPE_CHECKING, Any, Final
 
@@ -63,9 +63,12 @@ class MergedInputs:
         self._followed: Collection[str] = ()
         self._inputs: dict[Partition, MergedInput | None] = {}
         self._readers: dict[tuple[SubscriptionCursor, Partition], MergeReader] = {}
+        self._basis: tuple[object, ...] = ()
         self._groups: list[PeerGroup] = []
-        self._held: dict[int, dict[Partition, None]] = {}
-        """For each partition number, the partitions whose queues may be waiting for a merge."""
+        self._loading: dict[Partition, None] = {}
+        """The partitions whose records may be waiting for an initial load."""
+        self._out_of_turn: dict[Partition, None] = {}
+        """The partitions whose records may be waiting for their turn in the queue."""
         self._handoff = AgentHandoff()
         self.entry_waits: EntryWaits = {}
         self._late_agents: set[str] = set()
@@ -75,6 +78,30 @@ class MergedInputs:
         self._late_agents.add(agent)
         self.reset()
         self._intake.deliver_waiting_records(DeliveryWaitReason.ORDER)
+
+    def on_epoch_opened(self) -> None:
+        """Keep the merges, unless anything from which they were built has changed."""
+        self._loading.clear()  # Each epoch begins with an attempt to deliver all held records.
+        self._out_of_turn.clear()
+        for partition, offset in [*self.entry_waits]:
+            if offset < self._intake.inbox.machine.committed_offsets.get(partition, math.inf):
+                del self.entry_waits[partition, offset]
+        if self._describe_basis() != self._basis:
+            self.reset()
+
+    def _describe_basis(self) -> tuple[object, ...]:
+        """Return all that merges are built from. An abort or a rebalance changes the attempt id."""
+        context, gate = self._context, self._intake.gate
+        topics: Any = context.app.topics
+        return (
+            gate.attempt_id,
+            self._graph.order.graph,
+            context.upgrade.role,
+            context.upgrade_policy.idle_agents,
+            {**context.topology.partition_counts},
+            topics.changes,
+            [(e, e.owner, bool(e.readers), e.turns) for e in gate.cursors],
+        )
 
     def reset(self) -> None:
         """Set the merges up anew, because the graph or the subscriptions may have changed."""
@@ -87,9 +114,7 @@ class MergedInputs:
         self._readers.clear()
         if self._late_agents:
             self._late_agents -= {each.owner for each in self._intake.gate.cursors if each.readers}
-        for partition, offset in [*self.entry_waits]:
-            if offset < self._intake.inbox.machine.committed_offsets.get(partition, math.inf):
-                del self.entry_waits[partition, offset]
+        self._basis = self._describe_basis()
         # The graph can change before the next reset, so both come from the same plan.
         plan = self._graph.order
         self._merges = plan.merges
@@ -251,45 +276,47 @@ class MergedInputs:
                 merged.wake_readers()  # Those that trail the merge wait for no head.
         groups = {group: merged for merged in changed for group in merged.groups}
         for group, merged in groups.items():
-            if merged.is_in_time_order:
+            if len(group.readers) > 1 and merged.is_in_time_order:
                 for each in group.heads.list_candidates():
                     each.wake_next_readers()
             else:
-                for each in group.heads.inputs:
-                    each.wake_readers()
-        for group, merged in groups.items():
-            held = self._held.get(merged.partition.number, {})
-            for each in [e for e in held if e in group.inputs and partitions != (e,)]:
-                if (at := self.inputs.get(each)) and at.held_by is DeliveryWaitReason.ORDER:
-                    self._intake.deliver_queued(at)
-                else:
-                    held.pop(each, None)
+                for cursor in group.readers:
+                    cursor.waiters.wake_all()
+        if self._loading:
+            tables = [each for each in changed if each.partition.topic in self._followed]
+            self._deliver_held(self._loading, [group for each in tables for group in each.groups])
+        if self._out_of_turn:
+            self._deliver_held(self._out_of_turn, groups)
+
+    def _deliver_held(self, held: dict[Partition, None], groups: Iterable[PeerGroup]) -> None:
+        for partition in {each: None for group in groups for each in held if each in group.inputs}:
+            held.pop(partition, None)
+            if (at := self.inputs.get(partition)) and at.held_by is DeliveryWaitReason.ORDER:
+                self._intake.deliver_queued(at)
 
     def count_deliverable(self, at: InputPartition) -> int:
         """Return how many queued records may go to the cursors, where they wait for their turn.
 
         The search for a poison pill commits up to a suspect at once. During such a search, records
-        therefore wait for their turn in the queue.
+        therefore wait for their turn in the queue. Otherwise they wait only for initial loads.
         """
-        if not (count := self._count_in_turn(at)):
-            self._held.setdefault(at.partition.number, {})[at.partition] = None
-        return count
-
-    def _count_in_turn(self, at: InputPartition) -> int:
         run, merged, load = at.queue[0].run, self.find_input(at.partition), at.progress.load
         if load.is_undecided and load.first_ms is None:
             load.first_ms = self.get_times(run)[0]
         if run.topic in self._intake.gate.awaited_topics:
             return len(run)
-        is_decided = run.topic in self._graph.followed_topics or all(
+        is_decided = run.topic in self._followed or all(
             self.loads.try_decide(peer, self.get_times(run)[0], run.arrived_s)
             for peer in (merged.group.tables if merged else ())
         )
         if not is_decided or self.loads.find_awaited_table(at.partition):
+            self._loading[at.partition] = None
             return 0
-        if merged is None:
+        if merged is None or not self._intake.isolation.is_needed:
             return len(run)
-        return merged.find_stop(run, 0, len(run)) if self._intake.isolation.is_needed else len(run)
+        if not (count := merged.find_stop(run, 0, len(run))):
+            self._out_of_turn[at.partition] = None
+        return count
 
     def count_records_before_table(self, run: RecordRun, partition: Partition, agent: str) -> int:
         """Return how many records must not wait for a table, since it may be waiting for them.
