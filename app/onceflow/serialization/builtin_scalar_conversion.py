@@ -24,6 +24,7 @@ _CONVERTERS: Final[tuple[tuple[type[Any], Callable[[Any], Any]], ...]] = (
     (bytearray, bytes),
     (memoryview, bytes),
 )
+_CONVERTED: Final[tuple[type[Any], ...]] = tuple(kind for kind, _ in _CONVERTERS)
 
 _NUMPY_NUMBER_KINDS: Final = frozenset("biuf")
 """The ``dtype.kind`` codes of numpy's booleans, integers and floats.
@@ -45,13 +46,12 @@ def to_builtin_scalar(value: Any) -> Any:
     cls: type[Any] = value.__class__
     if cls in _BUILTIN_TYPES:
         return value
-    plain = next((plain for kind, plain in _CONVERTERS if issubclass(cls, kind)), None)
-    if plain is not None:
-        return plain(value)
+    if issubclass(cls, _CONVERTED):
+        return next(plain for kind, plain in _CONVERTERS if issubclass(cls, kind))(value)
     if cls.__module__ == "numpy":
         is_number = value.shape == () and value.dtype.kind in _NUMPY_NUMBER_KINDS
         return value.item() if is_number else value
-    return operator.index(value) if hasattr(value, "__index__") else value
+    return operator.index(value) if hasattr(cls, "__index__") else value
 
 
 def is_array_class(cls: type[Any]) -> bool:
@@ -77,6 +77,4 @@ def format_array_hint(value: Any) -> str:
 def may_convert_to_builtin_scalar(cls: type[Any]) -> bool:
     """Return whether `to_builtin_scalar` might change an instance of the class ``cls``."""
     is_number = cls.__module__ == "numpy" or hasattr(cls, "__index__")
-    return cls not in _BUILTIN_TYPES and (
-        is_number or issubclass(cls, tuple(kind for kind, _ in _CONVERTERS))
-    )
+    return cls not in _BUILTIN_TYPES and (is_number or issubclass(cls, _CONVERTED))

@@ -190,6 +190,11 @@ def is_json_scalar(row: bytes) -> bool:
     return row[:1] not in b"{["
 
 
+def find_first_member(row: bytes) -> int:
+    """Return the index behind the opening bracket of an object or array, and its state hint."""
+    return cast("re.Match[bytes]", _BLANKS_AT(row, 1)).end()
+
+
 def insert_state_hint(row: bytes, kind: bytes, patch: Any) -> bytes:
     """Add a state hint with the prefix ``kind`` to JSON that has at most a type hint."""
     hint = kind if patch == NO_PATCH else kind + encode_hint(patch)

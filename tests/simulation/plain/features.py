@@ -88,6 +88,24 @@ def changed_in_place(program, random):
 
 
 @step
+def long_value(program, random):
+    """The value is long from the start, and the code only adds to it."""
+    default, text = random.choice(
+        [
+            ("[0] * 20", 'logs[customer] += [order["id"]]'),
+            ("[{}] * 20", "log = logs[customer]\nPAUSE\nlog.append(order)\nlogs[customer] = log"),
+            ("[0] * 20", 'logs[customer].append(order["id"])\nPAUSE'),
+            (
+                "dict.fromkeys('abcdefghijklmnopqrst')",
+                'logs[customer][order["item"]] = order["id"]',
+            ),
+        ]
+    )
+    program.add_table("logs", f"default=lambda: {default}")
+    program.add_step("long_value", text, random.choice(["len(logs[customer])", "None"]))
+
+
+@step
 def changed_by_function(program, random):
     program.declare("""
         def remember(history, order):

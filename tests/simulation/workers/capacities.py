@@ -93,6 +93,12 @@ SHORT_TURNS = (
 )
 """These make partitions take turns after every poll."""
 
+SHORT_COLLECTIONS = (
+    ("engine.stores.held_values.LONG_ITEMS", 1),
+    ("engine.stores.appended_values.LONG_ITEMS", 1),
+)
+"""These let agents add to a list of any length without decoding it."""
+
 _FEW_RECORDS = [path for path in CAPACITIES if path.endswith(".FEW_RECORDS_MAX")]
 """These modules must agree on when a column is a list instead of an Arrow array."""
 
@@ -106,6 +112,8 @@ def with_small_capacities(rng: Random, plan: Plan) -> Plan:
         drawn.append(("engine.joins.table_join.BACKFILL_ROWS_MAX", 1 + plan.seed % 2))
     if rng.random() < share / 2:
         drawn += SHORT_TURNS
+    if share:
+        drawn += SHORT_COLLECTIONS
     if rng.random() < share:
         budget = rng.choice(("64MiB", "300MiB", "512MiB"))
         plan = replace(plan, settings=plan.settings | {"memory_budget_bytes": budget})

@@ -231,10 +231,13 @@ except TimeoutError:
     Step.COUNT: "{table}[item.key] += item.weight",
     Step.GLOBAL: "{table}[item.key] += item.weight",
     Step.LIST: """\
-tags = {table}[item.key]
-tags.append("replaced after the write")
-{table}[item.key] = tags
-tags[-1] = item.tag""",
+if item.weight % 3:
+    {table}[item.key] += [item.tag]
+else:
+    tags = {table}[item.key]
+    tags.append("replaced after the write")
+    {table}[item.key] = tags
+    tags[-1] = item.tag""",
     Step.MODEL: """\
 if item.weight % 2:
     {table}[item.key].add(item.tag)

@@ -289,6 +289,11 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
             return ABSENT
         return cell.value if cell.fresh else self.decode_cell(cell)
 
+    def find_cell(self, key: Any) -> TableCacheEntry | None:
+        cell = self.cell_to_read(key)
+        row = cell.row
+        return None if row is None or self._is_expired_for_read(cell.store_key, row) else cell
+
     def read_committed(self, key: Any) -> Any:
         """Return the committed value of ``key``, or ABSENT if it is missing or has expired."""
         row = self.store.get(self.codec.name, self.find_committed_key(key))
@@ -545,6 +550,11 @@ class TtlCallbackPartition(TtlPartition, is_plain=True):
         if self.on_access is not None:
             self.on_access(key, self.cell_to_read(key))
         return super().get_value(key)
+
+    def find_cell(self, key: Any) -> TableCacheEntry | None:
+        if self.on_access is not None:
+            self.on_access(key, self.cell_to_read(key))
+        return super().find_cell(key)
 
     def cell_to_write(self, key: Any) -> TableCacheEntry:
         """Return the cache entry for a write of ``key``. An expired entry is deleted first."""

@@ -39,6 +39,7 @@ from onceflow.serialization.tables.type_preserving_json import (
     has_hints_or_nested_models,
 )
 from onceflow.serialization.tables.unknown_fields import UnknownFieldKeeper, call_with_keeper
+from onceflow.serialization.tables.unread_value import COLLECTIONS, ItemSource, UnreadValue
 from onceflow.serialization.tables.value_templates import ValueTemplates
 from onceflow.serialization.topics.flat_records import get_record_specializer
 from onceflow.serialization.topics.flat_structs import (
@@ -60,6 +61,7 @@ class _StoredTable(Protocol):
 
     materialized_topics: Collection[str]
     unknown_fields: UnknownFieldKeeper
+    appends: ItemSource
 
 
 def create_declared_codec(table: Any) -> TypedValueCodec | None:
@@ -148,6 +150,8 @@ class ValueCodec:
         cls = value.__class__
         if cls is int and self._has_plain_integers:
             return b"%d" % value, None
+        if cls is UnreadValue:
+            return self._encode_unread(value, replaced, seen)
         keeper = self.unknown_fields
         if (
             replaced is not None
@@ -157,10 +161,10 @@ class ValueCodec:
             return self._encode_replacement(value, replaced)
         if keeper.by_id:
             return keeper.encode(self._encode_any, value)
-        if cls is self.value_type and self._encode_flat and (row := self._encode_flat(value)):
-            return row, None
         templates = self._templates
-        if cls in templates.accessors and (row := templates.encode(value)):
+        if (cls is self.value_type and self._encode_flat and (row := self._encode_flat(value))) or (
+            cls in templates.accessors and (row := templates.encode(value))
+        ):
             return row, None
         encoded = self._encode_any(value)
         if templates.values_to_skip > 0:
@@ -168,6 +172,22 @@ class ValueCodec:
         elif self._has_shortcuts:
             templates.add(value, encoded[0])
         return encoded
+
+    @property
+    def can_add_items(self) -> bool:
+        """Whether the row of a collection can be joined from the rows of its parts."""
+        declared = self.declared
+        is_itemwise = self._is_untyped if declared is None else declared.form.cls in COLLECTIONS
+        return is_itemwise and not self.unknown_fields.has_found_any
+
+    def _encode_unread(
+        self, value: UnreadValue, replaced: bytes | None, seen: bytes | None
+    ) -> tuple[bytes, Any]:
+        is_own = value.source is self._stored_table.appends and replaced is seen
+        can_add = is_own and self.can_add_items and not value.is_decoded
+        if can_add and (row := value.encode(self._encode_any)) is not None:
+            return row, None
+        return self.encode_with_copy(value.decode(), replaced, seen)
 
     def has_fields_to_inherit(self, row: bytes) -> bool:
         """Return whether a stored value has unknown fields that its replacement must keep."""

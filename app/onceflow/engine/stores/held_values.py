@@ -20,6 +20,7 @@ from itertools import islice
 from marshal import dumps
 from types import FrameType
 from typing import Any, Final, Protocol
+from weakref import ref
 
 from onceflow.engine.execution.detached_event import DetachedEvent
 from onceflow.engine.execution.record_event import (
@@ -28,6 +29,7 @@ from onceflow.engine.execution.record_event import (
     current_event_ref,
     get_current_ref,
 )
+from onceflow.engine.stores.appended_values import AppendedValues
 from onceflow.engine.stores.value_flow import (
     SITES,
     Origin,
@@ -39,6 +41,8 @@ from onceflow.engine.stores.value_flow import (
 )
 from onceflow.observe.diagnostic_kinds import DiagnosticKind
 from onceflow.observe.source_lines import SourceLine
+from onceflow.serialization.tables.encoded_items import LONG_ITEMS
+from onceflow.serialization.tables.unread_value import COLLECTIONS, UnreadValue
 from onceflow.serialization.tables.value_snapshots import (
     MARSHAL_VERSION,
     MUTABILITY,
@@ -94,6 +98,7 @@ class HeldValue:
     """
 
     __slots__ = (
+        "__weakref__",
         "earlier",
         "entry",
         "has_attributes",
@@ -122,6 +127,22 @@ class HeldValue:
     @property
     def is_changed(self) -> bool:
         return not is_unchanged(self.snapshot, self.value.__class__, self.value)
+
+    def take_general_snapshot(self) -> Any:
+        """Return the snapshot of a value that `marshal` rejects, when the record gets it."""
+        if self.value.__class__ is UnreadValue:
+            self.value.holders.append(ref(self))
+        return take_general_snapshot(self.value)
+
+    def on_decoded(self, unread: UnreadValue, value: Any) -> None:
+        """Hold the real collection in place of its stand-in, which may have changed already."""
+        if not self.is_changed:
+            self.snapshot = take_snapshot(value)
+        elif unread.stored is None:
+            self.snapshot = None  # What the record has assigned could not be stored.
+        else:
+            self.snapshot = take_snapshot(unread.source.decode_items(unread.stored))
+        self.value = value
 
     def list_copies(self) -> list[HeldValue]:
         return [self, *self.earlier.list_copies()] if self.earlier else [self]
@@ -213,9 +234,10 @@ class ValueTracker:
         is_used: Whether a record has ever held one.
     """
 
-    __slots__ = ("_kept", "_last_assigned", "_plans", "_table", "is_enabled", "is_used")
+    __slots__ = ("_appends", "_kept", "_last_assigned", "_plans", "_table", "is_enabled", "is_used")
 
-    def __init__(self, table: Any) -> None:
+    def __init__(self, table: Any, appends: AppendedValues) -> None:
+        self._appends = appends
         self.is_enabled = False
         self.is_used = False
         self._table = table
@@ -270,12 +292,13 @@ class ValueTracker:
         try:  # `take_snapshot`, without its call
             held.snapshot = dumps(content, MARSHAL_VERSION)
         except ValueError:
-            held.snapshot = take_general_snapshot(value)
+            held.snapshot = held.take_general_snapshot()
         if earlier is not None and (earlier.earlier is not None or earlier.is_outdated):
             self._replace_copies(earlier, held)
         place = record.batch.number, index
         kept = self._kept.get(place, ()) if is_read else ()
         for old in kept:
+            self._appends.is_active |= value.__class__ in COLLECTIONS and len(content) >= LONG_ITEMS
             try:
                 now = dumps(
                     old.value.__dict__ if old.has_attributes else old.value, MARSHAL_VERSION
@@ -290,9 +313,31 @@ class ValueTracker:
         self.is_used = True
         return value
 
+    def has_real_value(self, key: object) -> bool:
+        """Return whether the current record holds an entry's value itself, and no stand-in."""
+        record = _get_holder()
+        latest = record and record.held_values.get((self, _to_index(key)))
+        return latest is not None and latest.value.__class__ is not UnreadValue
+
+    def resolve(self, key: object, unread: UnreadValue) -> Any:
+        """Return what to assign for a stand-in: itself, only if it goes back to its own entry."""
+        reference = get_current_ref(None)
+        record: Any = reference and reference()
+        kept = record.__class__ is RecordEvent and self._kept.get(
+            (record.batch.number, _to_index(key))
+        )
+        return unread if kept and kept[-1].value is unread else unread.decode()
+
     def _read_again[T](self, record: RecordEvent, latest: HeldValue, origin: Origin, fresh: T) -> T:
         """Return the object for another read of an entry, whose stored value is ``fresh``."""
         plan = self.get_plan(origin)
+        if latest.value.__class__ is UnreadValue:
+            is_current = isinstance(fresh, UnreadValue) and fresh.base is latest.value.stored
+            if is_current and self._try_share(record, latest, origin, plan):
+                return latest.value
+            latest.value.decode()
+        found: Any = fresh
+        fresh = found.decode() if found.__class__ is UnreadValue else found
         copies = latest.list_copies()
         for held in copies:
             cls = held.value.__class__
@@ -339,7 +384,7 @@ class ValueTracker:
     def _add_copy(self, latest: HeldValue, origin: Origin, value: object) -> None:
         """Hold another copy of an entry, and let go of those that were discarded."""
         added = HeldValue()
-        for name in HeldValue.__slots__:
+        for name in HeldValue.__slots__[1:]:
             setattr(added, name, getattr(latest, name))
         added.value = value
         added.snapshot = take_snapshot(value)

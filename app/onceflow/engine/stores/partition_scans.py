@@ -88,6 +88,8 @@ class ChangedEntries:
         keys = self._sort_keys()
         end = len(keys) if stop is None else bisect_left(keys, stop)
         changed = {each: self._by_key[each] for each in keys[bisect_left(keys, start) : end]}
+        if not changed:
+            return iter(stored)
         unchanged = (each for each in stored if each[0] not in changed)
         return merge(changed.items(), unchanged, key=itemgetter(0))
 

@@ -48,6 +48,7 @@ from onceflow.engine.serde.schema_codec import get_schema_aware_codec
 from onceflow.engine.serde.table_codec import UnwindowedTableCodec
 from onceflow.engine.serde.topic_codecs import TopicCodecs
 from onceflow.engine.stores.access_conflicts import ALL_KEYS, ConflictDetector
+from onceflow.engine.stores.appended_values import AppendedValues
 from onceflow.engine.stores.cache_entry import ABSENT
 from onceflow.engine.stores.changelog_flush import PartitionRowChanges
 from onceflow.engine.stores.detached_partition import get_detached_part
@@ -302,7 +303,8 @@ class StoredTable(TableMapping[K, V]):
         self.key_index_table: StoredTable | None = None
         diagnostics = self.context.diagnostics
         diagnostics.record_declaration(self.name)
-        self.held = ValueTracker(self)
+        self.appends = AppendedValues()
+        self.held = ValueTracker(self, self.appends)
         self.conflicts = ConflictDetector(
             self.name, lambda: self.layout is not StoreKeyLayout.PLAIN
         )
@@ -658,10 +660,10 @@ class StoredTable(TableMapping[K, V]):
             ):
                 if cell.fresh:
                     return cell.value
-                if cell.row is not None and get_ident() == self.gate.loop.thread_id:
+                if not self.appends.is_active and get_ident() == self.gate.loop.thread_id:
                     found = part.decode_cell(cell)
         if found is ABSENT:
-            found = self.found(key)
+            found = self._find_for_caller(key) if self.appends.is_active else self.found(key)
         value = self.__missing__(key) if found is ABSENT else found
         return value if value.__class__ in SCALARS else self.held.hold(key, value)
 
@@ -858,12 +860,15 @@ class StoredTable(TableMapping[K, V]):
     def on_commit(self) -> None:
         """Mark the table's pending changes as committed, after the transaction commits."""
         self.unknown_fields.forget_finished_records()
+        if self.appends.is_active:
+            self.appends.clear()
         for part in self.select_parts(self.context.visited_numbers).values():
             part.on_commit()
 
     def on_abort(self) -> None:
         """Discard the table's uncommitted changes, after the transaction aborts."""
         self.held.forget_kept_values()
+        self.appends.clear()
         self.conflicts.clear()
         self.unknown_fields.forget_finished_records()
         for part in self.parts.values():

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from abc import abstractmethod
 from collections.abc import ItemsView, Iterable, Iterator, KeysView, ValuesView
 from functools import partial
@@ -16,7 +17,8 @@ from onceflow.engine.execution.gate import RecordDeliveryGate
 from onceflow.engine.execution.missed_lookups import MissedLookup
 from onceflow.engine.execution.record_event import RecordEvent, get_current_ref
 from onceflow.engine.stores.access_conflicts import ALL_KEYS, ConflictDetector
-from onceflow.engine.stores.cache_entry import ABSENT
+from onceflow.engine.stores.appended_values import AppendedValues
+from onceflow.engine.stores.cache_entry import ABSENT, TableCacheEntry
 from onceflow.engine.stores.held_values import ValueTracker
 from onceflow.engine.stores.partition_scans import RowSelection
 from onceflow.engine.stores.table_partition import TablePartition
@@ -26,6 +28,7 @@ from onceflow.serialization.tables.key_prefixes import (
     list_prefix_ranges,
     prefix_encodings,
 )
+from onceflow.serialization.tables.unread_value import UnreadValue
 from onceflow.serialization.tables.value_snapshots import SCALARS
 from onceflow.serialization.topics.json_codec import is_json_serializer
 
@@ -38,6 +41,8 @@ class TableMapping(FaustTable[K, V]):
 
     parts: dict[int, TablePartition]
     held: ValueTracker
+    appends: AppendedValues
+    is_joined: bool
     conflicts: ConflictDetector
     gate: RecordDeliveryGate
 
@@ -67,6 +72,26 @@ class TableMapping(FaustTable[K, V]):
         if value is ABSENT:
             self.note_missed_lookup(key)
         return value
+
+    def _find_plain_cell(self, key: Any) -> tuple[TablePartition, TableCacheEntry] | None:
+        """Return the entry of a key without decoding it; None if `found` has to decide."""
+        reference = get_current_ref(None)
+        record: Any = reference and reference()
+        if record.__class__ is not RecordEvent or not record.live or self.gate.loop.is_other_thread:
+            return None
+        # A join and a subclass look at the value that is assigned.
+        if self.is_joined or type(self).__setitem__ is not TableMapping.__setitem__:  # pyright: ignore[reportUnknownMemberType]
+            return None
+        part = self.part_for_read(key)
+        cell = part.find_cell(key) if part is not None and part.is_plain else None
+        return (part, cell) if part and cell else None
+
+    def _find_for_caller(self, key: Any) -> Any:
+        """Return what `found` does, or an `UnreadValue` if the caller's caller only adds to it."""
+        frame = sys._getframe(2)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+        is_wanted = not self.held.has_real_value(key) and self.appends.is_wanted_by(frame)
+        entry = self._find_plain_cell(key) if is_wanted else None
+        return self.found(key) if entry is None else self.appends.read(*entry)
 
     def note_missed_lookup(self, key: Any, *, has_cell: bool = True) -> None:
         """Remember that the current record has found nothing for ``key``, in case it fails.
@@ -102,6 +127,8 @@ class TableMapping(FaustTable[K, V]):
             wrong.loop.call(self.__setitem__, key, value)
             return
         if value.__class__ not in SCALARS or self.held.is_used:
+            if value.__class__ is UnreadValue:
+                value = self.held.resolve(key, cast("UnreadValue", value))
             self.held.hold(key, value, is_read=False)
         cell = part.cells.get(key) if key.__class__ is str and part.is_plain else None
         part.write(cell or part.cell_to_write(key), value)
@@ -118,7 +145,7 @@ class TableMapping(FaustTable[K, V]):
         self._remove(key)
 
     def __contains__(self, key: object) -> bool:
-        if self.found(key) is not ABSENT:
+        if (self.appends.is_active and self._find_plain_cell(key)) or self.found(key) is not ABSENT:
             return True
         return self.held.is_used and self.held.store_changes(key)  # It may be a changed default.
 
@@ -205,7 +232,7 @@ class TableMapping(FaustTable[K, V]):
             default: The result for a missing key. If it is omitted, the result is the table's own
                 default, or None if the table has none.
         """
-        value = self.found(key)
+        value = self._find_for_caller(key) if self.appends.is_active else self.found(key)
         if value is ABSENT and self.held.is_used and self.held.store_changes(key):
             value = self.found(key)
         if value is ABSENT and default is not ABSENT:
@@ -246,6 +273,8 @@ class TableMapping(FaustTable[K, V]):
             key: The key to read.
             default: The value to store for a missing key.
         """
+        if self.appends.is_active and self._find_plain_cell(key):
+            return self.held.hold(key, self._find_for_caller(key))
         if key in self:
             return self[key]
         self[key] = cast("V", default)

@@ -594,6 +594,11 @@ class TablePartition(ScannedPartition):
         cell = self.cell_to_read(key)
         return cell.value if cell.fresh else self.decode_cell(cell)
 
+    def find_cell(self, key: Any) -> TableCacheEntry | None:
+        """Return the entry that `get_value` would decode, in a partition that `is_plain`."""
+        cell = self.cell_to_read(key)
+        return None if cell.value is ABSENT else cell
+
     def decode_cell(self, cell: TableCacheEntry) -> Any:
         """Return the decoded value of a cache entry, or ``ABSENT`` if the key has no value.
 

@@ -41,6 +41,7 @@ from onceflow.serialization.tables.changed_class_migration import (
     restore_with_changed_class,
 )
 from onceflow.serialization.tables.dict_style_access import AttributeDict, add_dict_style_access
+from onceflow.serialization.tables.encoded_items import restore_set
 from onceflow.serialization.tables.json_type_patches import TypeTaggedValue
 from onceflow.serialization.tables.object_attribute_access import (
     declares_fields,
@@ -384,7 +385,7 @@ class SequenceCodec(StateCodec):
         if cls is deque:
             return deque(items, data.maxlen if data.__class__ is deque else detail)
         try:
-            return items if cls is list else cls(items)
+            return items if cls is list else restore_set(items) if cls is set else cls(items)
         except TypeError:
             return items  # They are not hashable.
 

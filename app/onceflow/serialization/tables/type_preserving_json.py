@@ -45,7 +45,10 @@ from faust.models import Record, fields
 from faust.models.base import registry
 from faust.types import ModelT
 
-from onceflow.serialization.builtin_scalar_conversion import to_builtin_scalar
+from onceflow.serialization.builtin_scalar_conversion import (
+    may_convert_to_builtin_scalar,
+    to_builtin_scalar,
+)
 from onceflow.serialization.json_parsing import (
     FloatWithSourceDigits,
     NestedTooDeepError,
@@ -66,6 +69,7 @@ from onceflow.serialization.stored_value import (
     read_trailing_hint,
     strip_write_time,
 )
+from onceflow.serialization.tables.encoded_items import restore_set
 from onceflow.serialization.tables.json_type_patches import (
     TypeTaggedValue,
     apply_json_patch,
@@ -159,6 +163,7 @@ _READERS: dict[str, Callable[[Any], Any]] = {
     **dict(_LEAVES.values()),
     **{name: made for made, name in (*_LISTS.items(), *_MAPPINGS.items())},
     **{name: lambda _, number=float(name): number for name in ("nan", "inf", "-inf")},
+    "set": restore_set,
     "timedelta": lambda exactly: timedelta(microseconds=int(exactly)),
 }
 """Maps each stored type name to the function that restores such a value from JSON."""
@@ -532,10 +537,22 @@ def build_type_hint(value: Any) -> Any:
     name = "tuple" if issubclass(cls, tuple) else _LISTS.get(cls)
     if name is None:
         return _build_scalar_hint(value) if cls in _LEAVES else None
-    members = _run_length_encode(build_type_hint(member) for member in value)
+    members = _build_member_hints(value)
     if isinstance(value, deque) and value.maxlen is not None:
         name = f"deque {value.maxlen}"
     return None if cls is list and members is None else [name, members]
+
+
+def _build_member_hints(members: Iterable[Any]) -> list[Any] | None:
+    if any(map(_may_have_hint, {*map(type, members)})):
+        return _run_length_encode(map(build_type_hint, members))
+    return None
+
+
+@lru_cache(CLASSES_CACHED_MAX)
+def _may_have_hint(cls: type[Any]) -> bool:
+    is_listed = cls in _LEAVES or cls in _LISTS or may_convert_to_builtin_scalar(cls)
+    return is_listed or issubclass(cls, float | ModelT | dict | timedelta | tuple)
 
 
 def _build_scalar_hint(value: Any) -> str:
@@ -553,7 +570,7 @@ def _build_mapping_hint(value: dict[Any, Any]) -> Any:
         factory = value.default_factory
         if factory is not None and factory in FACTORIES.values():
             name = f"defaultdict {factory.__name__}"
-    members = _run_length_encode(build_type_hint(member) for member in value.values())
+    members = _build_member_hints(value.values())
     keys = None
     if {*map(type, value)} - {str}:
         if len({*map(format_json_key, value)}) < len(value):
@@ -656,6 +673,8 @@ def _restore_nested_models(part: Any, *, is_top: bool = False) -> Any:
 
 def _apply_hints_to_members(part: Any, of_members: Any, of_keys: Any = None) -> Any:
     if part.__class__ is list:
+        if of_members is None and _NESTED.isdisjoint(map(type, part)):
+            return part
         return [
             apply_type_hint(member, hint)
             for member, hint in zip(part, _run_length_decode(of_members))  # noqa: B905 - the hints are endless

@@ -15,6 +15,7 @@ from decimal import Decimal
 from enum import Enum, auto
 from functools import cached_property
 from inspect import getattr_static
+from itertools import chain
 from types import MemberDescriptorType, ModuleType
 from typing import Any, Final
 from uuid import UUID
@@ -25,6 +26,7 @@ from onceflow.serialization.tables.object_attribute_access import (
     declares_fields,
     get_instance_state_accessor,
 )
+from onceflow.serialization.tables.unread_value import UnreadValue
 
 SCALARS: Final[frozenset[Any]] = frozenset({int, float, bool, str, bytes, type(None)})
 
@@ -85,6 +87,8 @@ def take_snapshot(value: Any) -> Any:
 
 def take_general_snapshot(value: Any) -> Any:
     """Return the snapshot of a value that `marshal` rejects."""
+    if value.__class__ is UnreadValue:
+        return take_snapshot(value.added)  # Nothing else of it can change.
     if MUTABILITY[value.__class__] is Mutability.ATTRIBUTES:
         attributes: dict[str, Any] = value.__dict__.copy()
         attributes.pop(_EVALUATED, None)
@@ -121,14 +125,28 @@ def _describe(value: Any) -> object:
     if isinstance(value, set):
         return [cls, frozenset(value)]
     if isinstance(value, _CONTAINERS):
-        members: list[Any] = [*value, *value.values()] if isinstance(value, dict) else [*value]
-        is_flat = _IMMUTABLE.issuperset(map(type, members))
-        return [cls, members if is_flat else [*map(_describe, members)]]
+        values = _describe_all([*value.values()]) if isinstance(value, dict) else None
+        return [cls, _describe_all([*value]), values]
     with suppress(ValueError):
         return [cls, marshal.dumps(value, MARSHAL_VERSION)]  # It is a buffer, such as an array.
     if declares_fields(cls) or cls.__hash__ in (None, object.__hash__):
         return [cls, *_describe_attributes(value)]
     return value
+
+
+def _describe_all(members: list[Any]) -> object:
+    """Describe many objects, at the speed of C if they are immutable or of one class."""
+    classes: set[Any] = {*map(type, members)}
+    if classes <= _IMMUTABLE:
+        return members
+    cls = classes.pop()
+    if not classes and MUTABILITY[cls] is Mutability.ATTRIBUTES and not issubclass(cls, Record):
+        attributes: list[Any] = [*map(vars, members)]
+        names = [*chain.from_iterable(attributes)]
+        fields = get_instance_state_accessor(cls).fields
+        if names == [*fields] * len(members):
+            return cls, _describe_all([*chain.from_iterable(map(dict.values, attributes))])
+    return [each if each.__class__ in _IMMUTABLE else _describe(each) for each in members]
 
 
 def _describe_attributes(value: Any) -> Iterator[tuple[str, object]]:
