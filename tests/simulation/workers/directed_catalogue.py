@@ -5,6 +5,7 @@ from simulation.workers.directed_batches import BATCH_SCENARIOS
 from simulation.workers.directed_first_start import FIRST_START_SCENARIOS
 from simulation.workers.directed_growth import GROWTH_SCENARIOS
 from simulation.workers.directed_key_order import KEY_ORDER_SCENARIOS
+from simulation.workers.directed_merges import MERGE_SCENARIOS
 from simulation.workers.directed_order import ORDER_SCENARIOS
 from simulation.workers.directed_partial_commits import PARTIAL_COMMIT_SCENARIOS
 from simulation.workers.directed_progress import PROGRESS_SCENARIOS
@@ -34,4 +35,5 @@ SCENARIOS = {
     **KEY_ORDER_SCENARIOS,
     **REJECTION_SCENARIOS,
     **SELECTION_SCENARIOS,
+    **MERGE_SCENARIOS,
 }
