@@ -31,6 +31,8 @@ from itertools import count
 from math import inf
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from msgspec import Struct
+
 from onceflow.decisions.event_time.window_closing_rules import has_late_headers
 from onceflow.engine.clients.client_factories import ClientFactories
 from onceflow.errors import NameRefused, OnceflowError, TopologyError, TransactionAborted
@@ -77,7 +79,7 @@ class Record(NamedTuple):
     offset: int
 
 
-class PendingRecord(NamedTuple):
+class PendingRecord(Struct, frozen=True, gc=False):
     """A record that is about to be appended to the in-memory log.
 
     If ``partition`` is None, the record's key selects the partition.
@@ -91,6 +93,22 @@ class PendingRecord(NamedTuple):
     headers: Headers | None = None
 
 
+class _StoredRecord(Struct, frozen=True, gc=False):
+    """A record in the log. Unlike a `Record`, it costs the garbage collector nothing."""
+
+    topic: str
+    key: bytes | None
+    value: bytes | None
+    timestamp_ms: int
+    headers: Headers | None
+    partition: int
+    offset: int
+
+    def to_record(self) -> Record:
+        timestamp, headers = self.timestamp_ms / 1000, [*(self.headers or ())]
+        return Record(self.key, self.value, timestamp, headers, self.partition, self.offset)
+
+
 class MemoryLog:
     """In-memory topics, and the committed offsets of one consumer group.
 
@@ -102,15 +120,16 @@ class MemoryLog:
     def __init__(self) -> None:
         self.on_change: Callable[[], None] = _ignore_log_change
         self.clock = ManualClock()
-        self._arrived: list[tuple[str, Record]] = []
+        self._arrived: list[_StoredRecord] = []
         self._lock = threading.Lock()
         self._topics: dict[str, TopicDescription] = {}
         self._configs: dict[str, dict[str, str]] = {}
-        self._records: dict[Partition, list[Record]] = {}
+        self._records: dict[Partition, list[_StoredRecord]] = {}
         self._starts: dict[Partition, int] = {}
         """Maps a partition to its start offset. A partition that is missing starts at 0."""
         self._offsets: dict[Partition, OffsetAndMetadata] = {}
         self._keyless = 0
+        self._added_ms = 0
 
     def create(self, name: str, count: int, config: Mapping[str, str]) -> TopicDescription:
         """Create a topic, unless it exists."""
@@ -151,38 +170,41 @@ class MemoryLog:
         Return the partition number and the offset of each appended record.
         """
         with self._lock:
-            locations = [self._append_entry(entry) for entry in entries]
+            self._added_ms = self.clock.wall_ms()
+            locations = [*map(self._append_entry, entries)]
             self._offsets.update(offsets)
         self.on_change()
         return locations
 
     def _append_entry(self, entry: PendingRecord) -> tuple[int, int]:
-        count = self._topics[entry.topic].partition_count
-        number = entry.partition
+        topic, number, at_ms = entry.topic, entry.partition, entry.timestamp_ms
         if number is None or number < 0:  # -1 is any, as for Kafka's clients
-            number = partition_for(entry.key, count)
+            number = self._choose_partition(entry)
+        where: Any = topic, number  # It equals the `Partition`, and is much cheaper to create.
+        records = self._records[where]
+        offset = self._starts.get(where, 0) + len(records)
+        at_ms = self._added_ms if at_ms is None else at_ms
+        headers = [*entry.headers] if entry.headers else None
+        record = _StoredRecord(topic, entry.key, entry.value, at_ms, headers, number, offset)
+        records.append(record)
+        self._arrived.append(record)
+        return number, offset
+
+    def _choose_partition(self, entry: PendingRecord) -> int:
+        count = self._topics[entry.topic].partition_count
+        number = partition_for(entry.key, count)
         if number is None:
             number = self._keyless % count
             self._keyless += 1
-        records = self._records[Partition(entry.topic, number)]
-        timestamp_ms = entry.timestamp_ms
-        if timestamp_ms is None:
-            timestamp_ms = self.clock.wall_ms()
-        offset = self._starts.get(Partition(entry.topic, number), 0) + len(records)
-        record = Record(
-            entry.key, entry.value, timestamp_ms / 1000, list(entry.headers or []), number, offset
-        )
-        records.append(record)
-        self._arrived.append((entry.topic, record))
-        return number, offset
+        return number
 
     def records(self, topic: str) -> list[Record]:
         """Return the records of a topic, partition by partition."""
-        return [record for each in self.partitions(topic) for record in self._records[each]]
+        return [e.to_record() for each in self.partitions(topic) for e in self._records[each]]
 
     def arrived(self, start: int) -> list[tuple[str, Record]]:
         """Return the records of all topics in order of arrival, skipping the first ``start``."""
-        return self._arrived[start:]
+        return [(each.topic, each.to_record()) for each in self._arrived[start:]]
 
     def end(self, partition: Partition) -> int:
         """Return the offset that the next record gets."""
@@ -200,13 +222,13 @@ class MemoryLog:
         records = self._records[partition][first : first + records_max]
         if not records:
             return None
-        headers: list[Headers | None] = [record.headers or None for record in records]
+        headers: list[Headers | None] = [record.headers for record in records]
         return RecordRun(
             partition,
             [record.offset for record in records],
             [record.key for record in records],
             [record.value for record in records],
-            [round(record.timestamp * 1000) for record in records],
+            [record.timestamp_ms for record in records],
             headers if any(headers) else None,
             sum(len(record.key or b"") + len(record.value or b"") for record in records),
             fetch,

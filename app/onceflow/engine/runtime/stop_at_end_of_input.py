@@ -577,9 +577,9 @@ class BoundedRunDriver:
         """Count the windows, sessions and timers due by ``last_ms``, for the progress log.
 
         The result has one item: ``{"open windows, sessions and timers": count}``. Counting
-        scans the state stores, so a nonzero count is reused until the next log line is due.
+        scans the state stores, so it happens only when a log line is due.
         """
-        if not self._open_windows or env.monotonic() - self._logged_s > LOG_INTERVAL_S:
+        if env.monotonic() - self._logged_s > LOG_INTERVAL_S:
             self._open_windows = sum(
                 sum(1 for _ in part.store.scan_keys(table.name, None, part.horizon_key(last_ms)))
                 for table in self.state_registry.list_state_sources()
@@ -645,7 +645,7 @@ class BoundedRunDriver:
                 "the application is running, then restart the run; it resumes where it stopped. "
                 "See 'onceflow docs backfills'."
             )
-        await asyncio.sleep(POLL_S)
+        await asyncio.sleep(self.context.mode.progress_poll_s or POLL_S)
 
 
 def _limit_closing_to_first_results(

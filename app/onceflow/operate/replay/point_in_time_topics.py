@@ -15,6 +15,8 @@ from collections import Counter
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, cast
 
+from msgspec import structs
+
 from onceflow.decisions.commit.offset_metadata_codec import CommitMarker, PartitionReleaseState
 from onceflow.engine.context.worker_context import offset_backup_topic_name
 from onceflow.engine.execution.batch_slicing import slice_record_run
@@ -276,7 +278,7 @@ class ReplayLog(MemoryLog):
             ):
                 positions.append((partition.number, 0))
                 self.sent.append(
-                    entry._replace(timestamp_ms=entry.timestamp_ms or self.clock.wall_ms())
+                    structs.replace(entry, timestamp_ms=entry.timestamp_ms or self.clock.wall_ms())
                 )
             else:
                 positions.append((-1, len(stored)))

@@ -221,7 +221,7 @@ async def test_backed_up_offsets_of_a_recreated_topic_are_ignored(tmp_path):
         await feed(driver, b"a", b"b")
     world.forget()
     kept = world.log._records[Partition(POSITIONS, 0)]
-    kept[:] = [each._replace(value=each.value.replace(b"id-words", b"other")) for each in kept]
+    kept[:] = [copy.replace(e, value=e.value.replace(b"id-words", b"other")) for e in kept]
     await run(world)
     assert world.seen() == ["a", "b", "a", "b"]
 
