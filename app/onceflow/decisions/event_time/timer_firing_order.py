@@ -138,6 +138,20 @@ class DueWindowOrTimerQueue[Key: (bytes, str, int)]:
         """
         return heappop(self._due_heap)[1]
 
+    def pop_simultaneous(self) -> Key | None:
+        """After `pop`, remove and return the next key, if the index lists it for the same time.
+
+        No other table can have its turn between the two. If the result is None, `next_due_ms` has
+        to decide what follows.
+        """
+        entry, heap = self._next_index_entry, self._due_heap
+        if entry is None or entry[0] != self.earliest_ms or (heap and heap[0] <= entry):
+            return None
+        if self._due_of(entry[1]) != entry[0]:
+            return None
+        self._next_index_entry = next(self._index_entries, None)
+        return entry[1]
+
 
 class HeldQueue[Key: (bytes, str, int)]:
     """Shows a table's queue with the input watermarks at which its hold releases the entries."""

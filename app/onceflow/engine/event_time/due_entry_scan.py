@@ -10,19 +10,23 @@ from __future__ import annotations
 from abc import abstractmethod
 from bisect import insort
 from collections.abc import Iterable, Iterator
+from typing import Any, Final
 
 from onceflow.decisions.event_time.timer_firing_order import DueWindowOrTimerQueue
 from onceflow.engine.event_time.window_and_timer_callbacks import WindowOrTimerCallbackArgs
-from onceflow.engine.stores.cache_entry import ABSENT
+from onceflow.engine.stores.cache_entry import ABSENT, TableCacheEntry
 from onceflow.engine.stores.table_base import StoredTable
 from onceflow.engine.stores.table_partition import TablePartition
-from onceflow.state.window_key_codec import decode_sortable_seconds
+from onceflow.state.window_key_codec import BOUNDS_BYTES, decode_sortable_seconds
 
 MORE_DUE_KEY = b"\xff"
 """A sentinel key that signals that more due windows or timers remain in the store.
 
 It sorts after all real keys, so real entries with the same due time come first.
 """
+
+_SHARED_KEY_TYPES: Final = frozenset[type]({str, bytes, int})
+"""The classes of the keys, or of their members, that several callbacks may get as one object."""
 
 
 class DueEntryCollector:
@@ -140,6 +144,8 @@ class ClosedWindowCollector(DueEntryCollector):
     def __init__(self, table: StoredTable, part: TablePartition, watermark_ms: int) -> None:
         self._due_ms_by_start: dict[bytes, int] = {}
         self._seen = len(part.dirty)
+        self._arguments = WindowCloseArgumentBuilder(part)
+        self._has_callback = table.closes_windows()
         self._removed_keys: list[bytes] = []
         """The store keys of the closed windows that are deleted together, in bulk.
 
@@ -159,7 +165,7 @@ class ClosedWindowCollector(DueEntryCollector):
 
     def due_index_keys(self) -> Iterable[bytes]:
         """Return the keys of the closed windows, from the store and from uncommitted changes."""
-        return {*self.stored, *self.iter_written_keys()}
+        return self.stored | dict.fromkeys(self.iter_written_keys(), b"")  # mostly sorted
 
     def iter_written_keys(self) -> Iterator[bytes]:
         """Iterate over the store keys of the closed windows that have uncommitted changes.
@@ -176,17 +182,23 @@ class ClosedWindowCollector(DueEntryCollector):
             exists = row_key in self.stored
         else:
             exists = not (cell.fresh and cell.value is ABSENT)
-        return self.parse_index_key(row_key)[0] if exists else None
+        if not exists:
+            return None
+        return self._due_ms_by_start.get(row_key[:8]) or self.parse_index_key(row_key)[0]
 
     def pop_due(self, row_key: bytes) -> WindowOrTimerCallbackArgs | None:
         """Delete a closed window, and return the arguments for ``on_window_close``.
 
         Return None if the table has no such callback.
         """
-        arguments = self._build_arguments(row_key) if self.table.closes_windows() else None
-        self.closed_count += 1
-        part = self.part
+        part, arguments = self.part, None
         cell = part.by_store_key.get(row_key)
+        if self._has_callback and cell is None:
+            row = self.stored[row_key]
+            arguments = self._arguments.build(row_key, row, part.codec.decode_value(row))
+        elif self._has_callback and cell is not None:
+            arguments = self._arguments.build_from_cell(cell)
+        self.closed_count += 1
         if cell is None:
             del self.stored[row_key]
         elif cell.dirty:
@@ -198,15 +210,6 @@ class ClosedWindowCollector(DueEntryCollector):
         part.expired.stop = row_key + b"\x00"  # hides the row from callbacks
         return arguments
 
-    def _build_arguments(self, store_key: bytes) -> WindowOrTimerCallbackArgs:
-        part = self.part
-        cell = part.by_store_key.get(store_key)
-        if cell is None:
-            row = self.stored[store_key]
-            return build_window_close_arguments(part, store_key, row, part.codec.decode_value(row))
-        value = cell.value if cell.fresh else part.decode_cell(cell)
-        return build_window_close_arguments(part, store_key, cell.row or cell.mark, value)
-
     def requeue_written_rows(self, watermark_ms: int) -> None:
         """Queue the windows that a callback has just written, so that they can close too.
 
@@ -214,6 +217,8 @@ class ClosedWindowCollector(DueEntryCollector):
         ``watermark_ms``. So a window is queued only if it closes after that time.
         """
         dirty = self.part.dirty
+        if len(dirty) == self._seen:
+            return
         for cell in dirty[self._seen :]:
             if self.parse_index_key(cell.store_key)[0] > watermark_ms:
                 self.entries.requeue(cell.store_key)
@@ -240,17 +245,43 @@ class ClosedWindowCollector(DueEntryCollector):
         part.expired.keys = [k for k in self._removed_keys if k not in cells or not cells[k].dirty]
 
 
-def build_window_close_arguments(
-    part: TablePartition, store_key: bytes, row: bytes, value: object
-) -> WindowOrTimerCallbackArgs:
-    """Return the arguments for a closed window's ``on_window_close`` callback.
+class WindowCloseArgumentBuilder:
+    """Builds the arguments of ``on_window_close`` for the windows of one table partition.
 
-    A stored value may begin with a hint that records the Python type of its key. ``row`` is
-    used only to read that hint. So ``row`` can be either the stored form of ``value``, or
-    just the hint.
+    A window has many keys, and a key has many hopping windows. Each of them is decoded once.
     """
-    codec = part.codec
-    key, text = codec.decode_key(store_key, row), codec.changelog_key(store_key)
-    return WindowOrTimerCallbackArgs(
-        key, value, round(key[1][1] * 1000), text, codec.encode_value(value)
-    )
+
+    def __init__(self, part: TablePartition) -> None:
+        self._part = part
+        self._keys: dict[bytes, Any] = {}
+        self._windows: dict[bytes, tuple[tuple[float, float], int, bytes]] = {}
+        """Maps encoded bounds to the window, its last time, and the end of its changelog keys."""
+
+    def build_from_cell(self, cell: TableCacheEntry) -> WindowOrTimerCallbackArgs:
+        value = cell.value if cell.fresh else self._part.decode_cell(cell)
+        return self.build(cell.store_key, cell.row or cell.mark, value)
+
+    def build(self, store_key: bytes, row: bytes, value: object) -> WindowOrTimerCallbackArgs:
+        """Return the arguments for a window with this value.
+
+        A stored value may begin with a hint that records the Python type of its key. ``row`` is
+        used only to read that hint. So ``row`` can be either the stored form of ``value``, or
+        just the hint.
+        """
+        codec, inner = self._part.codec, store_key[BOUNDS_BYTES:]
+        key, known = self._keys.get(inner), self._windows.get(store_key[:BOUNDS_BYTES])
+        has_hint = b"" < row[:1] <= b" "
+        if key is not None and known is not None and not has_hint:
+            window, at_ms, suffix = known
+            text = b"[" + inner + suffix
+        else:
+            key, window = codec.decode_key(store_key, row)
+            at_ms, text = round(window[1] * 1000), codec.changelog_key(store_key)
+            if text.startswith(inner, 1):  # Otherwise the bounds have an unusual spelling.
+                self._windows[store_key[:BOUNDS_BYTES]] = window, at_ms, text[len(inner) + 1 :]
+                members = key if key.__class__ is tuple else (key,)
+                if not has_hint and _SHARED_KEY_TYPES.issuperset(map(type, members)):
+                    self._keys[inner] = key
+        return WindowOrTimerCallbackArgs(
+            (key, window), value, at_ms, text, codec.encode_value(value)
+        )

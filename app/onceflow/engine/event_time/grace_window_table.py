@@ -114,6 +114,10 @@ class GraceWindowPartition(TablePartition, is_undoable=True):
             return self.late
         return max(self.late, self.grace.bounds(self.floors.find_for_event(record)))
 
+    def has_due_changes(self, watermark_ms: int) -> bool:
+        horizon = self._get_horizon(watermark_ms)
+        return min([each.store_key for each in self.dirty], default=horizon) < horizon
+
     def clear_epoch_state(self) -> None:
         """Forget which records were reported as late, because the transaction has ended."""
         self.late_records.clear()

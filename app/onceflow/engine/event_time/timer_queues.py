@@ -19,7 +19,7 @@ from heapq import heappop, heappush
 from itertools import islice
 from typing import TYPE_CHECKING, Final, cast
 
-from onceflow.engine.event_time.due_entry_scan import build_window_close_arguments
+from onceflow.engine.event_time.due_entry_scan import WindowCloseArgumentBuilder
 from onceflow.engine.event_time.timer_table_partition import TimerOrSessionPartition
 from onceflow.engine.stores.cache_entry import TableCacheEntry
 from onceflow.engine.stores.table_partition import TablePartition
@@ -169,6 +169,7 @@ class WindowQueue(DueTimeQueue):
         The value is an index into ``part.dirty``, the table partition's list of changed entries.
         """
         self._due_ms_by_start: dict[bytes, int] = {}
+        self._arguments = WindowCloseArgumentBuilder(part)
 
     def _to_heap_item(self, store_key: bytes) -> tuple[int, bytes]:
         start, known = store_key[:8], self._due_ms_by_start
@@ -190,7 +191,6 @@ class WindowQueue(DueTimeQueue):
     def delete_entry(self, key: bytes) -> WindowOrTimerCallbackArgs:
         part = self.part
         cell = cast("TableCacheEntry", part.find_cache_entry_by_store_key(key))
-        value = cell.value if cell.fresh else part.decode_cell(cell)
-        arguments = build_window_close_arguments(part, key, cell.row or cell.mark, value)
+        arguments = self._arguments.build_from_cell(cell)
         part.delete(cell)
         return arguments

@@ -432,6 +432,11 @@ class TimerOrSessionPartition(TablePartition):
             return True
         return super().has_due_rows(watermark_ms)
 
+    def has_due_changes(self, watermark_ms: int) -> bool:
+        changes, horizon = self.index_changes, self._get_horizon(watermark_ms)
+        first = min(compress(changes, changes.values()), default=horizon)
+        return first < horizon or bool(self.alarms.list_due(watermark_ms))
+
     def first_index_time_ms(self) -> int | None:
         """Return the earliest committed time at which a row is checked; None without rows."""
         found = self.store.scan_keys(self.codec.name, self.expiry.floor or None, ROWS_FROM)

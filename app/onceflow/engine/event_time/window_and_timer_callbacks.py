@@ -20,9 +20,11 @@ from collections.abc import Callable, Coroutine, Generator, Hashable, Iterable, 
 from collections.abc import Set as AbstractSet
 from contextlib import suppress
 from hashlib import sha256
-from types import coroutine
+from types import CoroutineType, coroutine
 from typing import TYPE_CHECKING, Any, Final, cast
 
+from faust.tables.base import Collection
+from mode.utils.futures import maybe_async
 from msgspec import Struct
 
 from onceflow.engine.context.worker_context import WorkerContext
@@ -117,6 +119,15 @@ type DueCall = tuple[WindowOrTimerCallbackArgs, int, int]
 """A callback's arguments, the event time at which it runs, and the time at which it became due."""
 
 
+type _Callback = Callable[[Any, Any], Any]
+
+
+def _get_callback(table: StoredTable) -> _Callback:
+    """Return a table's callback without Faust's coroutine around it, unless that is overridden."""
+    is_inherited = getattr(table.on_window_close, "__func__", None) is Collection.on_window_close
+    return table.callback_function if is_inherited else table.on_window_close
+
+
 def _do_nothing() -> None:
     """Stand in for ``prepare_tables`` if the tables are prepared already."""
 
@@ -130,7 +141,7 @@ class CallbackBatch(InFlightBatch):
     ``suspended_s`` is when the callback first waited for something.
     """
 
-    __slots__ = ("_arguments", "due_ms", "entry_id", "prepare_tables", "suspended_s", "table")
+    __slots__ = ("_arguments", "due_ms", "prepare_tables", "suspended_s", "table")
 
     def __init__(
         self,
@@ -146,8 +157,11 @@ class CallbackBatch(InFlightBatch):
         self.due_ms = due_ms
         self.table = table
         self._arguments = arguments
-        self.entry_id = arguments.text + arguments.closing_id
         self.suspended_s: float | None = None
+
+    @property
+    def entry_id(self) -> bytes:
+        return self._arguments.text + self._arguments.closing_id
 
     def get_callback_entry(self) -> tuple[StoredTable, Any]:
         key = self._arguments.key
@@ -397,6 +411,7 @@ class WindowAndTimerCallbackRunner:
             runs_waiting: whether `run_waiting_callbacks` follows each call.
         """
         source = None
+        function = _get_callback(table)
         is_observed = table.name in self.skipped.evidence.observers
         invoke = self._invoke_observed_callback if is_observed else self._invoke_callback
         may_skip = self.context.mode.recorded_failures is not None
@@ -420,7 +435,7 @@ class WindowAndTimerCallbackRunner:
                 event: RecordEvent = RecordEvent(topic, batch, 0, None)
                 token = current_event_ref.set(CurrentRecordWeakRef(event))
                 try:
-                    failure = await invoke(event, batch, arguments)
+                    failure = await invoke(function, event, batch, arguments)
                 finally:
                     event.live = False
                     current_event_ref.reset(token)
@@ -606,31 +621,41 @@ class WindowAndTimerCallbackRunner:
             raise _build_aborted_error(table) from lost
 
     async def _invoke_observed_callback(
-        self, event: RecordEvent, batch: CallbackBatch, arguments: WindowOrTimerCallbackArgs
+        self,
+        function: _Callback,
+        event: RecordEvent,
+        batch: CallbackBatch,
+        arguments: WindowOrTimerCallbackArgs,
     ) -> BaseException | None:
         """Run the callback, whose outcome is evidence about the table's failing calls."""
         if (observer := self.skipped.evidence.observers.get(batch.table.name)) is None:
-            return await self._invoke_callback(event, batch, arguments)
+            return await self._invoke_callback(function, event, batch, arguments)
         call = observer.begin(batch.identify_call())
         try:
-            failure = await self._invoke_callback(event, batch, arguments)
+            failure = await self._invoke_callback(function, event, batch, arguments)
             observer.conclude(call, failure)
         finally:
             observer.end(call)
         return failure
 
     async def _invoke_callback(
-        self, event: RecordEvent, batch: CallbackBatch, arguments: WindowOrTimerCallbackArgs
+        self,
+        function: _Callback,
+        event: RecordEvent,
+        batch: CallbackBatch,
+        arguments: WindowOrTimerCallbackArgs,
     ) -> BaseException | None:
         """Run the callback, and return its exception, or None if it succeeded."""
         failure: BaseException | None = None
         table = batch.table
         try:
-            running = table.on_window_close(arguments.key, arguments.value)
+            running = function(arguments.key, arguments.value)
+            if running is not None and running.__class__ is not CoroutineType:
+                running = maybe_async(running)
             # Start the timeout only if the callback suspends. Most never do, and a timeout costs as
             # much as the callback itself.
-            waited_for = next(running.__await__(), _FINISHED)
-            if waited_for is not _FINISHED:
+            waited_for = _FINISHED if running is None else next(running.__await__(), _FINISHED)
+            if running is not None and waited_for is not _FINISHED:
                 batch.prepare_tables()
                 batch.suspended_s = env.monotonic()
                 share = 1 if table.rows is None else _TIMEOUT_SHARE_WITH_SINKS

@@ -32,6 +32,7 @@ from onceflow.engine.event_time.grid_windows import GridWindow
 from onceflow.engine.event_time.late_records import LateWrite, divert_late_record
 from onceflow.engine.event_time.time_arguments import read_window_time
 from onceflow.engine.event_time.window_and_timer_callbacks import NO_TIMESTAMP, get_record_time_ms
+from onceflow.engine.event_time.window_cells import find_window_cells, get_pane_cells
 from onceflow.engine.event_time.window_values import (
     hold_window_value,
     prepare_assignment,
@@ -619,9 +620,10 @@ class WindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper, Generic[K, V])
 
         ``only`` replaces those windows, unless it is None.
         """
-        if only is not None or key.__class__ is not str:
-            windows = self.find_windows(timestamp) if only is None else only
-            return [part.cell_to_write((key, each)) for each in windows]
+        if only is not None:
+            return find_window_cells(part, key, only)
+        if key.__class__ is not str and not self.overlaps:
+            return [part.cell_to_write((key, each)) for each in self.find_windows(timestamp)]
         number = int(timestamp // self.pane_s)
         pane = part.panes.get(number)
         if pane is None:
@@ -629,14 +631,7 @@ class WindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper, Generic[K, V])
                 pane = part.panes[number] = {}
             else:
                 pane = _share_pane(part, number, self._shifted.get_windows())
-        cells = pane.get(key)
-        if cells is None:
-            cells = [part.cell_to_write((key, each)) for each in self.find_windows(timestamp)]
-            for cell in cells:
-                if cell.mark:  # It was written with a key of another type.
-                    return cells
-            pane[key] = cells
-        return cells
+        return get_pane_cells(part, pane, key, self.find_windows(timestamp))
 
     def find_latest_window(self, timestamp: float) -> tuple[float, float]:
         """Return the newest window that contains ``timestamp``.
@@ -780,7 +775,7 @@ def find_time_limit_s(table: StoredTable, timestamp: float, ahead_ms: int) -> fl
 
 def _share_pane(
     part: TablePartition, number: int, windows: TableWindows
-) -> dict[str, list[TableCacheEntry]]:
+) -> dict[Any, list[TableCacheEntry]]:
     """Return the cache of a pane that is much shorter than a window, and so shares it."""
     if (first := windows.find_first_pane(number)) is None:
         return {}

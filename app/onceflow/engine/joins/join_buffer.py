@@ -495,6 +495,10 @@ class JoinBufferPartition(GraceWindowPartition):
 
     # -- expired blocks --
 
+    def has_due_changes(self, watermark_ms: int) -> bool:
+        horizon = self._get_horizon(watermark_ms)
+        return min(self.segments, default=horizon) < horizon
+
     def find_expired_blocks(self, watermark_ms: int) -> set[bytes]:
         """Return the blocks that have expired at this watermark and still hold records.
 

@@ -23,8 +23,9 @@ undoes both. A transaction closes a limited number of entries, and runs callback
 limited time. Both limits grow if commits are slow. The remaining entries stay in the store,
 and come first in the next transactions.
 
-A task is searched only if one of its tables has uncommitted changes or a stored entry that
-is due. Otherwise none of its callbacks runs, and those of other tasks cannot write to it.
+A task is searched only if one of its tables has an entry that is due, in the store or among its
+uncommitted changes. Otherwise none of its callbacks runs, and those of other tasks cannot write
+to it.
 
 Each task normally uses its own watermark. The exception is the end of a bounded run
 (``--until-end``), when all input has been read. Event time then advances in all tasks
@@ -46,7 +47,7 @@ from onceflow.decisions.event_time.end_of_input import (
     WindowClosingTargetWatermark,
     round_up_to_second,
 )
-from onceflow.decisions.event_time.timer_firing_order import FiringQueue
+from onceflow.decisions.event_time.timer_firing_order import FiringOrderKey, FiringQueue
 from onceflow.decisions.event_time.watermark_holds import NO_HOLD, WatermarkHold
 from onceflow.engine.event_time.due_entry_scan import MORE_DUE_KEY, DueEntryCollector
 from onceflow.engine.event_time.timer_table_partition import DueTimersOrSessions
@@ -153,7 +154,8 @@ def _select_tasks_to_search(state: EventTimeStateView, watermarks: TaskWatermark
             if watermark_ms is None or table.name not in closing:
                 continue
             part = closing[table.name].parts[task.id.number]
-            if part.is_dirty or part.has_due_rows(watermark_ms):
+            has_work = part.is_dirty and (part.expiry.backlog or part.has_due_changes(watermark_ms))
+            if has_work or part.has_due_rows(watermark_ms):
                 selected.append(task)
                 break
             skipped.append((part, watermark_ms))
@@ -311,54 +313,82 @@ class _DueWindowAndTimerCloser:
         await self.close_entries(callbacks, called_before, EXPIRED_ROWS_PER_EPOCH + extra)
 
     async def close_entries(
-        self, callbacks: WindowAndTimerCallbackRunner, called_before: int, count: int
-    ) -> bool:
-        """Delete up to ``count`` due entries and run their callbacks. Return whether any closed.
+        self,
+        callbacks: WindowAndTimerCallbackRunner,
+        called_before: int,
+        count: int,
+        until: FiringOrderKey | None = None,
+    ) -> int:
+        """Delete up to ``count`` due entries and run their callbacks. Return how many closed.
 
         The time limit is ignored until at least one callback has run. ``called_before`` is the
         value of ``callbacks.call_count`` when closing began. All stream tasks share it, so this
-        guarantees one callback in total.
+        guarantees one callback in total. Entries that come after ``until`` are left.
         """
         self._entries_left, rank = count, None
         # A run that ends before another table's turn has reached a limit.
-        while self.next_position is not None and self.next_position.rank != rank:
-            rank = self.next_position.rank
-            rows, calls = self._parts[rank], self._pop_run(callbacks, called_before, rank)
+        while (position := self.next_position) is not None and position.rank != rank:
+            if until is not None and position > until:
+                break
+            rank = position.rank
+            rows, calls = self._parts[rank], self._pop_run(callbacks, called_before, rank, until)
             await callbacks.run_callbacks(rows.table, rows.part, calls, self._set_watermarks)
-        return self._entries_left < count
+        return count - self._entries_left
 
     def _pop_run(
-        self, callbacks: WindowAndTimerCallbackRunner, called_before: int, rank: int
+        self,
+        callbacks: WindowAndTimerCallbackRunner,
+        called_before: int,
+        rank: int,
+        until: FiringOrderKey | None,
     ) -> Iterator[DueCall]:
         """Delete one table's due entries and yield their calls, until another table is due."""
-        rows, queue, skipped = self._parts[rank], self.queue, callbacks.skipped
+        rows, queue = self._parts[rank], self.queue
         # With a TTL or another clock, a watermark has effects that outlast the callback.
         needs_watermarks = not rows.table.follows_clock or any(
             each.table.kind.ttl_ms is not None for each in self._parts
         )
-        while self._entries_left and (position := self.next_position) and position.rank == rank:
-            may_wait = skipped.is_epoch_full or skipped.paused  # This runs for every window.
-            if (may_wait and skipped.is_paused(rows.table, rows.part)) or (
-                callbacks.call_count > called_before and callbacks.is_out_of_time
-            ):
-                return
-            store_key = queue.pop(position)
-            if store_key == MORE_DUE_KEY:
-                self._has_more_stored = True
-                return
-            self._entries_left -= 1
-            arguments = rows.pop_due(store_key)
-            if arguments is not None:
-                if needs_watermarks:
-                    self._set_watermarks()
-                yield arguments, arguments.timestamp_ms, position.due_ms
-                if (watermarks_ms := self._watermarks_ms) is None:
-                    rows.requeue_written_rows(position.due_ms)  # such as the key's next session
-                else:
-                    self._watermarks_ms = None
-                    for other_rank, each in self._writable:
-                        each.requeue_written_rows(watermarks_ms[other_rank])
+        while (
+            (position := self.next_position)
+            and position.rank == rank
+            and (until is None or position <= until)
+            and self._may_close(callbacks, called_before, rows)
+        ):
+            store_key, due_ms = queue.pop(position), position.due_ms
+            while store_key is not None:
+                if store_key == MORE_DUE_KEY:
+                    self._has_more_stored = True
+                    return
+                self._entries_left -= 1
+                arguments = rows.pop_due(store_key)
+                if arguments is not None:
+                    if needs_watermarks:
+                        self._set_watermarks()
+                    yield arguments, arguments.timestamp_ms, due_ms
+                    if self._watermarks_ms is None:
+                        rows.requeue_written_rows(due_ms)  # such as the key's next session
+                    else:
+                        self._requeue_rows_of_all_tables(self._watermarks_ms)
+                may_close = self._may_close(callbacks, called_before, rows)
+                store_key = rows.entries.pop_simultaneous() if may_close else None
             self.next_position = queue.peek_next()
+
+    def _may_close(
+        self, callbacks: WindowAndTimerCallbackRunner, called_before: int, rows: DueEntryCollector
+    ) -> bool:
+        """Return whether the transaction's limits allow one more entry of ``rows``."""
+        skipped = callbacks.skipped
+        may_wait = skipped.is_epoch_full or skipped.paused  # This runs for every window.
+        return not (
+            self._entries_left == 0
+            or (may_wait and skipped.is_paused(rows.table, rows.part))
+            or (callbacks.call_count > called_before and callbacks.is_out_of_time)
+        )
+
+    def _requeue_rows_of_all_tables(self, watermarks_ms: Sequence[int]) -> None:
+        self._watermarks_ms = None
+        for rank, each in self._writable:
+            each.requeue_written_rows(watermarks_ms[rank])
 
     def _set_watermarks(self) -> None:
         """Give the tables the watermarks that decide which writes of this callback are late."""
@@ -468,15 +498,18 @@ async def _close_entries_in_time_order(
     queue = [(each.next_position, n) for n, each in enumerate(tasks) if each.next_position]
     heapify(queue)
     until_ms = min([closing.until_ms, *(each.queue.complete_until_ms() for each in tasks)])
-    for _ in range(len(tasks) * EXPIRED_ROWS_PER_EPOCH):
+    entries_left = len(tasks) * EXPIRED_ROWS_PER_EPOCH
+    while entries_left:
         if not queue or queue[0][0].due_ms > until_ms:
             return until_ms
         position, number = queue[0]
         due, due_ms = tasks[number], position.due_ms
         due.set_overdue_timer_firing_time(round_up_to_second(due_ms))
-        if not await due.close_entries(callbacks, called_before, 1):
-            return due_ms
-        closing.limit_after_callback(due_ms, sender.produced)
+        if closed := await due.close_entries(callbacks, called_before, entries_left, position):
+            closing.limit_after_callback(due_ms, sender.produced)
+        if due.next_position == position:
+            return min(until_ms, closing.until_ms, due_ms)  # A limit has ended the run.
+        entries_left -= closed
         until_ms = min(until_ms, closing.until_ms, due.queue.complete_until_ms())
         if due.next_position is None:
             heappop(queue)

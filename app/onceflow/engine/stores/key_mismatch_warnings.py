@@ -104,9 +104,11 @@ def warn_if_key_type_changed(
     if not bounds_bytes:
         found += islice(store.scan_keys(table, _TEXT, _BEHIND_TEXT), 1)
     stored = _sample_keys_by_type([each[bounds_bytes:] for each in found if each is not None])
+    if len(stored) != 1:
+        return False
     pairs = zip(rows.store_keys, rows.values, strict=True)
     written = _sample_keys_by_type([key[bounds_bytes:] for key, row in pairs if row is not None])
-    if len(stored) != 1 or len(written) != 1 or stored.keys() == written.keys():
+    if len(written) != 1 or stored.keys() == written.keys():
         return False
     [before], [now] = stored.values(), written.values()
     diagnostics.report(

@@ -244,7 +244,7 @@ class TablePartition(ScannedPartition):
         self.number = number
         self.store = store
         self.cells: dict[Any, TableCacheEntry] = {}
-        self.panes: dict[int, dict[str, list[TableCacheEntry]]] = {}
+        self.panes: dict[int, dict[Any, list[TableCacheEntry]]] = {}
         self.by_store_key: dict[bytes, TableCacheEntry] = {}
         self.prefetched: dict[bytes, dict[bytes, bytes | None]] = {}
         self.prefetch_size = _PREFETCH_MIN
@@ -915,7 +915,7 @@ class TablePartition(ScannedPartition):
 
     def has_pending_rows(self, timestamp_ms: int) -> bool:
         """Return whether a stored window starts at or before ``timestamp_ms``."""
-        first = self.store.first_key(self.codec.name)
+        first = self.expiry.find_first_key()
         return first is not None and decode_window_start_s(first) * 1000 <= timestamp_ms
 
     def due_time_range(self, timestamp_ms: int) -> DueTimeRange | None:
@@ -924,10 +924,10 @@ class TablePartition(ScannedPartition):
         Only windows that start at or before ``timestamp_ms`` count. Return None if there are no
         such windows.
         """
-        name = self.codec.name
-        first = self.store.first_key(name)
-        last = self.store.last_key(name, expired_key_range(name, timestamp_ms / 1000)[1])
-        if first is None or last is None:
+        name, first = self.codec.name, self.expiry.find_first_key()
+        limit = expired_key_range(name, timestamp_ms / 1000)[1]
+        # A backward search that finds nothing would step over every deleted window.
+        if first is None or first > limit or (last := self.store.last_key(name, limit)) is None:
             return None
         return DueTimeRange(
             *(self.grace.due_ms(decode_window_start_s(key)) for key in (first, last))

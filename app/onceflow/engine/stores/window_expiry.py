@@ -120,6 +120,11 @@ class ExpiringPartition:
             return False
         return expiry.has_rows_before(horizon, self.horizon_key(watermark_ms + _LOOKAHEAD_MS))
 
+    def has_due_changes(self, watermark_ms: int) -> bool:
+        """Return whether the uncommitted changes may include an entry that is due."""
+        del watermark_ms
+        return True
+
     def _get_horizon(self, watermark_ms: int | None) -> bytes:
         known = self.expiry.last_horizon
         if known is None or known[0] != watermark_ms:
@@ -127,7 +132,7 @@ class ExpiringPartition:
         return known[1]
 
     def skip_search(self, watermark_ms: int) -> None:
-        """Stand in for a transaction's search for due entries, if `has_due_rows` is false."""
+        """Stand in for a transaction's search for due entries, if it would find none."""
         self.expiry.advance_scan_start_on_commit(self._get_horizon(watermark_ms))
 
     def mark_nothing_due(self, watermark_ms: int | None) -> None:
@@ -184,6 +189,15 @@ class ExpiredRows:
             rows.values = [*rows.values, *([None] * len(self.keys))]
 
 
+class _EmptyRange(NamedTuple):
+    """A key range ``[start, stop)`` in which one version of a store has no entry."""
+
+    version: int
+    start: bytes
+    stop: bytes
+    is_stop_stored: bool = False
+
+
 class ExpiryScanner:
     """Finds the expired entries of one table partition.
 
@@ -215,8 +229,7 @@ class ExpiryScanner:
         self.extra_rows = 0
         self.last_horizon: tuple[int | None, bytes] | None = None
         self._found_up_to = b""
-        self._empty = -1, b"", b""
-        """A version of the store, and a key range ``[start, stop)`` in which it has no entry."""
+        self._empty = _EmptyRange(-1, b"", b"")
 
     def scan_expired(self, horizon: bytes) -> list[tuple[bytes, bytes]]:
         """Return the oldest expired entries as (store key, value) pairs, for the caller to delete.
@@ -270,9 +283,13 @@ class ExpiryScanner:
             self._found_up_to = stored[-1] + b"\x00" if self.backlog else horizon
         return stored, keys
 
+    def find_first_key(self) -> bytes | None:
+        """Return the lowest stored key, without stepping over the entries that have expired."""
+        return self.store.first_key(self.table, self.floor or None)
+
     def is_known_empty(self, horizon: bytes) -> bool:
         """Return whether earlier reads show that a scan up to ``horizon`` would find nothing."""
-        version, start, stop = self._empty
+        version, start, stop, _ = self._empty
         return horizon <= self.floor or (
             start <= self.floor and horizon <= stop and version == self.store.version
         )
@@ -285,10 +302,13 @@ class ExpiryScanner:
         """
         if self.is_known_empty(horizon):
             return False
-        version = self.store.version
-        stop = max(horizon, lookahead) if version == self._empty[0] else horizon
+        known, version = self._empty, self.store.version
+        is_current = version == known.version
+        if is_current and known.is_stop_stored and self.floor <= known.stop < horizon:
+            return True
+        stop = max(horizon, lookahead) if is_current else horizon
         first = next(self.store.scan_keys(self.table, self.floor or None, stop), stop)
-        self._empty = version, self.floor, first
+        self._empty = _EmptyRange(version, self.floor, first, first < stop)
         return first < horizon
 
     def skip_scans_to(self, horizon: bytes) -> None:

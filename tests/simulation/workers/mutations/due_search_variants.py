@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from simulation.workers.mutations.source import Edit, Mutation
 
-_SEARCH_CONDITION = "if part.is_dirty or part.has_due_rows(watermark_ms):"
+_SEARCH_CONDITION = "if has_work or part.has_due_rows(watermark_ms):"
 
 MUTATIONS = (
     Mutation(

@@ -89,4 +89,5 @@ async def test_the_work_on_state_does_not_grow_with_untouched_partitions(tmp_pat
     few = await count_work_of_one_partition(2, tmp_path / "few", counts)
     many = await count_work_of_one_partition(8, tmp_path / "many", counts)
     assert few["apply"] == 3
+    assert "__init__" not in few, "a task is searched although nothing is due in it"
     assert many == few

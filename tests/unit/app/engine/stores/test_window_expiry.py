@@ -40,6 +40,7 @@ def test_an_unchanged_store_is_not_read_until_its_next_entry_is_due():
     assert not any(expiry.has_rows_before(bytes([each]), b"z") for each in b"abcdefghijklm")
     assert store.reads == 2
     assert expiry.has_rows_before(b"n", b"z")
+    assert store.reads == 2
 
 
 def test_a_range_that_was_empty_is_read_again_after_a_write():

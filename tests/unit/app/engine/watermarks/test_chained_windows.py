@@ -13,6 +13,7 @@ import onceflow
 from harness.driver.intents import CHOSEN_PARTITIONS
 from harness.driver.rebalancing import RebalanceDriver
 from onceflow.decisions.commit.offset_metadata_codec import parse_marker
+from onceflow.engine.event_time.grace_window_table import GraceWindowPartition
 from onceflow.engine.runtime import stop_at_end_of_input
 from onceflow.ids import Partition
 from onceflow.testing import TopologyDriver
@@ -270,7 +271,9 @@ async def test_a_takeover_keeps_the_backlog_flag_until_the_backlog_is_gone(tmp_p
 
 
 @pytest.mark.usefixtures("one_callback_per_epoch")
-async def test_the_backlog_flag_is_cleared_if_nothing_was_left_after_all(tmp_path):
+async def test_the_backlog_flag_is_cleared_if_nothing_was_left_after_all(tmp_path, monkeypatch):
+    # Some kinds of tables cannot tell without a search whether their changes are due.
+    monkeypatch.setattr(GraceWindowPartition, "has_due_changes", lambda *_: True)
     app = onceflow.App("chained", topic_partitions=2, ignore_diagnostics=CHOSEN_PARTITIONS)
     windows(app, topic(app, "orders"), topic(app, "minutes"))
     async with TopologyDriver(app, tmp_path) as driver:
