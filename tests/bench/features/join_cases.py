@@ -123,18 +123,13 @@ def look_up(run: Run) -> Program:
     return Program(lambda _: names == expected, prepare=fill_table)
 
 
+# A commit sends one result per key. With no key twice in a commit, both sizes have one per record.
+_TABLE_JOIN = Case("table_join", "a join of two tables", join_tables, records_per_commit=200)
+
 CASES = (
-    Case("table_join", "a join of two tables", join_tables),
-    Case(
-        "foreign_key_join",
-        "a foreign-key join",
-        partial(join_tables, by=lambda value: value["customer"]),
-    ),
-    Case(
-        "foreign_key_join_popular",
-        "a foreign-key join, one foreign key",
-        partial(join_tables, by=lambda _: "k0"),
-    ),
+    _TABLE_JOIN,
+    _TABLE_JOIN.vary("foreign_key_join", "a foreign-key join", by=lambda value: value["customer"]),
+    _TABLE_JOIN.vary("foreign_key_join_popular", "the same, one foreign key", by=lambda _: "k0"),
     *Case("interval_join", "an interval join", join_intervals).with_hot(),
     Case("interval_join_batches", "an interval join with at_once()", join_intervals_in_batches),
     *Case("versioned", "reading a versioned table", read_versions).with_hot(),

@@ -81,8 +81,8 @@ class FeatureBench:
     def _versions(self) -> list[Baseline]:
         return [OURS, self.baseline] if self.baseline else [OURS]
 
-    def _scale_sizes(self, size: int, least: int = SIZE_MIN) -> tuple[int, int]:
-        small = max(least, round(size * self.scale / least) * least)
+    def _scale_sizes(self, size: int, step: int = 1) -> tuple[int, int]:
+        small = max(SIZE_MIN, step, round(size * self.scale / step) * step)
         return small, small * SIZE_FACTOR
 
     def run_in_driver(self) -> Iterator[Line]:
@@ -110,7 +110,7 @@ class FeatureBench:
         """Yield the lines of the commands."""
         if not self.command_names:
             return
-        sizes = self._scale_sizes(commands.SIZE, least=10)
+        sizes = self._scale_sizes(commands.SIZE, step=10)  # Every tenth record fails.
         for version in self._versions:
             commands.compile_sources(version)
         for number in range(1, self.rounds + 1):
