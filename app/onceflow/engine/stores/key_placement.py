@@ -47,6 +47,7 @@ from onceflow.engine.stores.placement_rules import (
     PROOF_KEYS,
     PROOF_OFFSET,
     PlacementRules,
+    TopicEvidence,
 )
 from onceflow.errors import DeserializationError, OnceflowError
 from onceflow.ids import Partition
@@ -129,6 +130,24 @@ class _Shortcut(NamedTuple):
     position: int | None
     find_delimiter: Callable[[bytes], object]
     place: Partitioner
+
+
+class _KnownPlaces:
+    """Stands for the partitioner of a topic that has had too few keys to settle on one.
+
+    It knows only the keys that have passed. After a stray, every right key counts as evidence.
+    """
+
+    def __init__(self, evidence: TopicEvidence) -> None:
+        self._evidence = evidence
+        self._numbers: dict[bytes, int] = {}
+
+    def add(self, raw: bytes, number: int) -> None:
+        if len(self._numbers) < PROOF_KEYS:
+            self._numbers[raw] = number
+
+    def __call__(self, raw: bytes, _count: int, /) -> int:
+        return -1 if self._evidence.strays else self._numbers.get(raw, -1)
 
 
 class KeyPlacement:
@@ -216,7 +235,7 @@ class KeyPlacement:
         choices |= self._spellings.check(use, record.channel, fail_if_alone)
         self._rules.narrow(self._name, choices)
         self._rules.add_right_key(self._name, self._partitions.name_source(topic), raw, placed)
-        self._add_shortcut(key, shape, topic, part, raw)
+        self._add_shortcut(key, shape, source, part, raw)
         return True
 
     def _is_checked_input(self, record: RecordEvent) -> bool:
@@ -266,27 +285,37 @@ class KeyPlacement:
             self._list_keys = RecordKeys(raw, lambda index: key_of(*places[index]))
         return self._list_keys
 
-    def _add_shortcut(self, key: Any, shape: str, topic: str, part: Any, raw: bytes) -> None:
+    def _add_shortcut(self, key: Any, shape: str, source: Partition, part: Any, raw: bytes) -> None:
         self.load_rules()
         if self._spellings.needs_every_key:
             self._shortcuts.clear()
             return
+        topic = source.topic
         place = self._partitions.find_settled_partitioner(topic)
         template = {to_text(part): b"%b", b'"%b"' % to_text(part): b'"%b"'}.get(raw)
         selectors = self._rules.get_rule(self._name)[shape]
-        if place is None or template is None:
+        if template is None:
             return
         if topic in self._table.materialized_topics:
             return  # The table's own agent must not pass for a lookup.
         if shape == TEXT and part is key:
+            place = place or self._add_known_place(key.__class__, raw, source)
             delimiters = "".join({each[-1] for each in selectors}.intersection(DELIMITERS))
             pattern = re.compile(b"[%b]" % re.escape(delimiters).encode() if delimiters else b"$.")
             self._shortcuts[topic, key.__class__] = _Shortcut(template, None, pattern.search, place)
-        elif key.__class__ is tuple and len(selectors) == 1 and min(selectors)[1:].isdigit():
+        elif place and key.__class__ is tuple and len(selectors) == 1:
             [selector] = selectors
-            if selector.startswith("."):
+            if selector.startswith(".") and selector[1:].isdigit():
                 shortcut = _Shortcut(template, int(selector[1:]), re.compile(b"$.").search, place)
                 self._shortcuts[topic, len(key)] = shortcut
+
+    def _add_known_place(self, cls: type, raw: bytes, source: Partition) -> _KnownPlaces:
+        shortcut = self._shortcuts.get((source.topic, cls))
+        places = shortcut and shortcut.place
+        if not isinstance(places, _KnownPlaces):
+            places = _KnownPlaces(self._partitions.get_evidence(source.topic))
+        places.add(raw, source.number)
+        return places
 
     # -- callbacks --
 

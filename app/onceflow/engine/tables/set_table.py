@@ -561,7 +561,7 @@ class _SetTable(Table[K, Any], Generic[K, V]):
     @callable_from_any_thread
     def members(self, key: Any) -> list[Any]:
         """Return the members of a key's set. In an agent, uncommitted changes are included."""
-        codec = self.create_codec()
+        codec = self._get_codec(self.part_for_read(key))
         prefixes = self._find_set_prefixes(key)
         return [
             codec.decode_key(row)[1]
@@ -576,6 +576,9 @@ class _SetTable(Table[K, Any], Generic[K, V]):
             return sum(1 for prefix in prefixes for _ in self._member_store_keys(key, prefix))
         return sum(map(cast("SetTablePartition", part).count_members, prefixes))
 
+    def _get_codec(self, part: TablePartition | None) -> Any:
+        return self.create_codec() if part is None else part.codec
+
     def _find_set_prefixes(self, key: Any) -> Iterable[bytes]:
         """Return all store key prefixes under which the members of a key's set may be stored.
 
@@ -586,7 +589,7 @@ class _SetTable(Table[K, Any], Generic[K, V]):
         if own is not None and own.placement is not None:
             own.placement.check(own.get_table_key((key, None)), is_write=False)
         parts = self.parts.values() if own is None or isinstance(self, ReplicatedTable) else [own]
-        prefixes = dict.fromkeys(self.create_codec().all_prefixes(key))
+        prefixes = dict.fromkeys(self._get_codec(own).all_prefixes(key))
         for part in cast("Iterable[SetTablePartition]", parts):
             seek = (
                 committed_key_seeker(part.store, self.name) if own is None else part.store_keys.seek

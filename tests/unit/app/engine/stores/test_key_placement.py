@@ -14,6 +14,7 @@ import pytest
 import onceflow
 from onceflow.engine.delivery import prepared_txn_resolution
 from onceflow.engine.runtime.runtime import get_runtime
+from onceflow.engine.stores.key_placement import KeyPlacement
 from onceflow.engine.stores.placement_rules import TopicEvidence
 from onceflow.errors import ConfigError
 from onceflow.kafka.partitioner import PARTITIONERS, partition_for
@@ -642,3 +643,33 @@ async def test_any_one_spelling_is_right(tmp_path, name):
     driver, pairs = create_speller(tmp_path, name)
     await run(driver, *[(unusual, 0) for _, unusual in pairs * 2])
     assert read_results(driver) == [1] * len(pairs) + [2] * len(pairs)
+
+
+@pytest.mark.parametrize("records", [10, 100])
+async def test_new_members_of_few_keys_need_no_full_check(tmp_path, monkeypatch, records):
+    app = create_app()
+    table, calls = app.SetTable("t"), []
+
+    def watch(owner, name):
+        function = getattr(owner, name)
+        monkeypatch.setattr(owner, name, lambda *a, **k: calls.append(name) or function(*a, **k))
+
+    add_agent(app, lambda key, value: table[key].add(value) or len(table[key]))
+    async with TopologyDriver(app, tmp_path) as driver:
+        watch(KeyPlacement, "_check_slowly")
+        watch(type(table), "create_codec")
+        await feed(driver, *((user, n) for n in range(records) for user in USERS[:2]))
+        assert read_results(driver) == sorted([*range(1, records + 1)] * 2)
+    assert 2 <= len(calls) <= 6
+
+
+async def test_one_of_few_keys_fails_in_another_partition(tmp_path):
+    app = create_app()
+    table, home = app.SetTable("t"), partition_for(b"user0", 4)
+    add_agent(app, lambda key, value: table[key].add(value) or len(table[key]))
+    async with TopologyDriver(app, tmp_path) as driver:
+        await feed(driver, *((user, n) for n in range(2) for user in USERS[:12]))
+        await driver.feed("orders", 2, key="user0", partition=(home + 1) % 4)
+        await feed(driver, ("user0", 3))
+        assert read_results(driver) == [1] * 12 + [2] * 12 + [3]
+        assert [each.value for each in driver.outputs(DEAD_LETTERS)] == [b"2"]
