@@ -379,7 +379,7 @@ async def test_a_record_is_not_lost_while_an_instance_has_stopped_waiting(tmp_pa
     async def poll(stream):
         await desk.out.send(value=await anext(stream))
         with suppress(TimeoutError):
-            async with asyncio.timeout(0):
+            async with asyncio.timeout(0.01):
                 await anext(stream)
         is_away.set()
         await is_back.wait()
