@@ -56,7 +56,7 @@ from onceflow.engine.runtime.topology_description import (
     select_written_topics,
 )
 from onceflow.engine.runtime.unread_records import count_unread_records
-from onceflow.engine.upgrade.dead_letter_reader import read_waiting_dead_letters
+from onceflow.engine.upgrade.dead_letter_reader import count_waiting_dead_letters
 from onceflow.engine.upgrade.manifest import build_table_definitions
 from onceflow.engine.upgrade.pending_marks import map_pending_topics
 from onceflow.engine.upgrade.program_definition import describe_program
@@ -267,12 +267,12 @@ class DeploymentReview:
         """Return what has failed in ``topics``, which the new code does not read."""
         clients, counts = self._components.clients, Counter[str]()
         with suppress(ConfigError):  # The ACLs of workers need not let them read dead letters.
-            waiting = await read_waiting_dead_letters(clients, self.app_id, self._metadata)
-            counts.update(each.source.topic for each in waiting if each.source.topic in topics)
+            counts = await count_waiting_dead_letters(clients, self.app_id, self._metadata)
         kind = ChangeKind.DEAD_LETTERS_LEFT_BEHIND
         return [
             Change(kind, name, f"{count} of its records wait in the dead-letter queue", name)
             for name, count in sorted(counts.items())
+            if name in topics
         ]
 
     async def _find_state_changes(self) -> list[Change]:

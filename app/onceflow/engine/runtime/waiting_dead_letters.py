@@ -15,11 +15,11 @@ import asyncio
 import math
 from collections.abc import Generator, Mapping
 from contextlib import closing
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-from onceflow.engine.failures.dead_letter_receipts import parse_receipts, receipt_topic_name
-from onceflow.engine.failures.dead_letters import iter_agent_dead_letters
+from onceflow.engine.failures.dead_letter_receipts import receipt_topic_name
+from onceflow.engine.failures.dead_letter_tally import DeadLetterTally
 from onceflow.engine.metadata.cross_version_dead_letters import ObsoleteDeadLetters
 from onceflow.errors import ConfigError, DataAtRisk, OnceflowError
 from onceflow.ids import Partition
@@ -52,40 +52,6 @@ _READER_OPTIONS: Final = {"queued.max.messages.kbytes": "4096"}
 _Bounds = Mapping[Partition, LogStartAndEndOffsets]
 
 
-@dataclass(slots=True)
-class _Tally:
-    """What has been read of one dead-letter queue and its receipts.
-
-    Attributes:
-        waiting: Maps the waiting dead letters to whether they were written in shadow mode.
-        replayed, discarded: The dead letters with such a receipt that have not been read yet.
-    """
-
-    queue_id: str
-    positions: dict[Partition, int] = field(default_factory=dict[Partition, int])
-    waiting: dict[tuple[int, int], bool] = field(default_factory=dict[tuple[int, int], bool])
-    replayed: set[tuple[int, int]] = field(default_factory=set[tuple[int, int]])
-    discarded: set[tuple[int, int]] = field(default_factory=set[tuple[int, int]])
-
-    def add_receipts(self, run: RecordRun) -> None:
-        for place, is_discard, value in parse_receipts(self.queue_id, run):
-            settled = self.discarded if is_discard else self.replayed
-            if value is None:
-                settled.discard(place)
-            elif self.waiting.pop(place, None) is None:
-                settled.add(place)
-
-    def add_dead_letters(self, app_id: str, run: RecordRun, obsolete: ObsoleteDeadLetters) -> None:
-        of_agents = {e.place: e for e in iter_agent_dead_letters(app_id, self.queue_id, run)}
-        for place in [(run.number, offset) for offset in run.offsets]:
-            failure = of_agents.get(place)
-            if place in self.replayed or place in self.discarded:
-                self.replayed.discard(place)
-                self.discarded.discard(place)
-            elif failure is None or failure not in obsolete:
-                self.waiting[place] = failure is not None and failure.is_shadow
-
-
 @dataclass(eq=False)
 class WaitingDeadLetterCounter:
     """Updates ``onceflow_dead_letters_waiting`` in the background."""
@@ -95,10 +61,14 @@ class WaitingDeadLetterCounter:
     offset_backup: OffsetBackup
 
     def __post_init__(self) -> None:
-        self._tally = _Tally("")
+        self._start_over("")
         self._due_s = -math.inf
         self._task: asyncio.Task[None] | None = None
         self._has_warned = self._is_stopped = False
+
+    def _start_over(self, queue_id: str) -> None:
+        self._tally = DeadLetterTally(str(self.context.app.conf.id), queue_id)
+        self._positions: dict[Partition, int] = {}
 
     def schedule_count_if_due(self, now_s: float, assigned: frozenset[Partition]) -> None:
         """Start a count if one is due; called about once a second."""
@@ -122,7 +92,7 @@ class WaitingDeadLetterCounter:
         try:
             metrics.update(metric_definitions.DEAD_LETTERS_WAITING, await self._count(), queue)
         except DataAtRisk:  # The queue was recreated on brokers without topic ids.
-            self._tally = _Tally("")
+            self._start_over("")
         except (ConfigError, ValueError, TypeError) as error:  # A denial, or a foreign receipt.
             self._due_s += _AFTER_FAILURE_S
             metrics.remove_gauges(queue=queue)
@@ -138,7 +108,7 @@ class WaitingDeadLetterCounter:
         if queue is None:
             return 0
         if queue.topic_id != self._tally.queue_id:
-            self._tally = _Tally(queue.topic_id)
+            self._start_over(queue.topic_id)
         letters = await self._fetch_bounds(name, queue.partition_count)
         waiting = self._tally.waiting
         if not (waiting or self._find_unread(letters)):
@@ -151,9 +121,12 @@ class WaitingDeadLetterCounter:
         if self._find_unread({**letters, **receipts}):
             obsolete = ObsoleteDeadLetters(self.offset_backup.store.snapshot)
             await asyncio.to_thread(self._read, letters, receipts, obsolete)
+        return min(WAITING_MAX, self._count_waiting())
+
+    def _count_waiting(self) -> int:
         # The other version has emitted the output of a record that failed in shadow mode.
         is_shadow = self.context.upgrade_policy.is_shadow
-        return min(WAITING_MAX, sum(is_shadow or not each for each in waiting.values()))
+        return sum(is_shadow or not each.is_shadow for each in self._tally.waiting.values())
 
     async def _fetch_bounds(self, topic: str, count: int) -> _Bounds:
         """Return the log start and last stable offsets of the partitions that have had records."""
@@ -164,8 +137,7 @@ class WaitingDeadLetterCounter:
         return {each: LogStartAndEndOffsets(at.low, ends[each]) for each, at in bounds.items()}
 
     def _find_unread(self, bounds: _Bounds) -> dict[Partition, int]:
-        positions = self._tally.positions
-        starts = {each: max(at.low, positions.get(each, 0)) for each, at in bounds.items()}
+        starts = {each: max(at.low, self._positions.get(each, 0)) for each, at in bounds.items()}
         return {each: start for each, start in starts.items() if start != bounds[each].high}
 
     def _read(self, letters: _Bounds, receipts: _Bounds, obsolete: ObsoleteDeadLetters) -> None:
@@ -173,21 +145,16 @@ class WaitingDeadLetterCounter:
         tally = self._tally
         for run in self._iter_unread(receipts):
             tally.add_receipts(run)
-        # Those from shadow mode may not count, and must not hide later ones.
-        is_shadow = self.context.upgrade_policy.is_shadow
         with closing(self._iter_unread(letters)) as runs:
-            while not self._is_full(is_shadow=is_shadow) and (run := next(runs, None)):
-                tally.add_dead_letters(str(self.context.app.conf.id), run, obsolete)
-
-    def _is_full(self, *, is_shadow: bool) -> bool:
-        waiting = self._tally.waiting
-        return len(waiting) - (0 if is_shadow else sum(waiting.values())) >= WAITING_MAX
+            # Those from shadow mode may not count, and must not hide later ones.
+            while self._count_waiting() < WAITING_MAX and (run := next(runs, None)):
+                tally.add_dead_letters(run, obsolete)
 
     def _iter_unread(self, bounds: _Bounds) -> Generator[RecordRun]:
         """Yield the unread records. Each run counts as read once it is yielded."""
         if not (starts := self._find_unread(bounds)):
             return
-        positions = self._tally.positions
+        positions = self._positions
         with closing(self.clients.open_reader(starts, bounds, options=_READER_OPTIONS)) as reader:
             for runs in poll_until_end(reader):
                 if self._is_stopped:

@@ -7,6 +7,7 @@ The standby version skips the input records that an active version dead-lettered
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import closing
 from functools import partial
@@ -19,7 +20,8 @@ from onceflow.engine.context.worker_context import (
     dead_letter_topic_name,
     offset_backup_topic_name,
 )
-from onceflow.engine.failures.dead_letter_receipts import parse_receipts, receipt_topic_name
+from onceflow.engine.failures.dead_letter_receipts import receipt_topic_name
+from onceflow.engine.failures.dead_letter_tally import DeadLetterTally
 from onceflow.engine.failures.dead_letters import iter_agent_dead_letters
 from onceflow.engine.metadata import kinds
 from onceflow.engine.metadata.cross_version_dead_letters import (
@@ -183,29 +185,27 @@ class DeadLetterReader:
         return sorted(found, key=lambda each: each.place)
 
 
-async def read_waiting_dead_letters(
+async def count_waiting_dead_letters(
     clients: KafkaClients, version: str, metadata: MetadataRecords
-) -> list[DeadLetterLocation]:
-    """Return the dead letters of a version's agents that still need a replay to have an effect.
+) -> Counter[str]:
+    """Count, by input topic, the dead letters of a version's agents that still need a replay.
 
     These failed while it was active, and are neither replayed, discarded nor obsolete.
     """
-    obsolete = ObsoleteDeadLetters(metadata)
-    failures = await DeadLetterReader(clients, version).read_new_dead_letters()
-    failures = [each for each in failures if not (each.is_shadow or each in obsolete)]
-    topic = receipt_topic_name(dead_letter_topic_name(version))
-    if not (failures and await clients.admin.describe_topics([topic])):
-        return failures
-    receipts: dict[tuple[tuple[int, int], bool], bytes | None] = {}
-
-    def collect_receipts(run: RecordRun) -> None:
-        for place, is_discard, value in parse_receipts(failures[0].queue_id, run):
-            receipts[place, is_discard] = value
-
-    starts = {Partition(topic, 0): LOG_START}
-    await asyncio.to_thread(_read_to_end, clients, starts, collect_receipts)
-    settled = {place for (place, _), value in receipts.items() if value is not None}
-    return [each for each in failures if each.place not in settled]
+    admin = clients.admin
+    name = dead_letter_topic_name(version)
+    if (queue := (await admin.describe_topics([name])).get(name)) is None:
+        return Counter()
+    starts = {Partition(name, number): LOG_START for number in range(queue.partition_count)}
+    if not any((await admin.fetch_end_offsets(starts)).values()):
+        return Counter()
+    tally = DeadLetterTally(version, queue.topic_id)
+    if await admin.describe_topics([topic := receipt_topic_name(name)]):
+        receipts = {Partition(topic, 0): LOG_START}
+        await asyncio.to_thread(_read_to_end, clients, receipts, tally.add_receipts)
+    add = partial(tally.add_dead_letters, obsolete=ObsoleteDeadLetters(metadata))
+    await asyncio.to_thread(_read_to_end, clients, starts, add)
+    return Counter(e.topic for e in tally.waiting.values() if e.topic and not e.is_shadow)
 
 
 class ShadowSkippedRecordTracker:

@@ -10,7 +10,7 @@ from onceflow.decisions.harms import Harm, HarmName
 from onceflow.engine.clients.topic_creation import REPARTITION_SUFFIX
 from onceflow.engine.delivery.sink_loss_detection import ExpectedCommits
 from onceflow.engine.metadata import kinds
-from onceflow.engine.upgrade.dead_letter_reader import read_waiting_dead_letters
+from onceflow.engine.upgrade.dead_letter_reader import count_waiting_dead_letters
 from onceflow.ids import LEADER_SUFFIX, Partition
 from onceflow.limits import FINISH_S_MAX
 from onceflow.operate.progress_reporting import pluralize
@@ -53,8 +53,8 @@ async def _find_obsolete_letters(
 ) -> list[Harm]:
     """A dead letter of an internal topic does not say which input record it came from."""
     rewound = [p for p, at, to in plan.moves if at is None or state.is_rewind(p, at, to)]
-    waiting = await read_waiting_dead_letters(runtime.clients, plan.app_id, state.metadata)
-    count = sum(_is_internal(each.source.topic, state) for each in waiting)
+    waiting = await count_waiting_dead_letters(runtime.clients, plan.app_id, state.metadata)
+    count = sum(records for topic, records in waiting.items() if _is_internal(topic, state))
     if not (count and rewound):
         return []
     text = (

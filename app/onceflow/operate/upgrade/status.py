@@ -36,8 +36,8 @@ from onceflow.engine.event_time.grid_windows import load_grid
 from onceflow.engine.metadata import kinds
 from onceflow.engine.runtime.program_checks import describe_standby_copy
 from onceflow.engine.upgrade.dead_letter_reader import (
+    count_waiting_dead_letters,
     get_previously_active_versions,
-    read_waiting_dead_letters,
 )
 from onceflow.engine.upgrade.pending_marks import map_pending_topics
 from onceflow.engine.watermarks.window_timing_settings import has_sessions
@@ -403,9 +403,9 @@ class CutoverRiskChecker:
             obsolete = active.notes | standby.notes
             if name != active.name:
                 obsolete = (await read_version_family(self._runtime)).inherited_metadata
-            waiting = await read_waiting_dead_letters(self._runtime.clients, name, obsolete)
-            topics = [each.source.topic for each in waiting if each.source.topic not in kept]
-            if count := sum(e in internal or e.endswith(REPARTITION_SUFFIX) for e in topics):
+            waiting = await count_waiting_dead_letters(self._runtime.clients, name, obsolete)
+            topics = [e for e in waiting if e in internal or e.endswith(REPARTITION_SUFFIX)]
+            if count := sum(waiting[each] for each in topics if each not in kept):
                 harms.append(_describe_stranded_letters(count, name, active.name, standby.name))
             else:
                 self._harmless_ends[name] = ends
