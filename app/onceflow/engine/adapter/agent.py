@@ -34,6 +34,7 @@ from onceflow.engine.adapter.in_memory_tables import open_in_memory_tables
 from onceflow.engine.adapter.key_order import KeyOrderMixin
 from onceflow.engine.adapter.opened_subscriptions import OpenedSubscriptions, opened_subscriptions
 from onceflow.engine.adapter.reply_consumer import get_reply_reader
+from onceflow.engine.adapter.service_logs import format_only_enabled_logs
 from onceflow.engine.adapter.topic import Topic
 from onceflow.engine.api_types import Delivery
 from onceflow.engine.calls.async_call_manager import AsyncCallManager
@@ -384,6 +385,7 @@ class Agent(KeyOrderMixin):
     async def _prepare_actor(self, aref: ActorRef, beacon: NodeT) -> ActorRef:
         if self.key_order is None and isinstance(cast("object", aref), Awaitable):
             self._check_no_sinks()
+        format_only_enabled_logs(aref)
         return await super()._prepare_actor(aref, beacon)
 
     def stream(

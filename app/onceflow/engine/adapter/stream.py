@@ -40,6 +40,7 @@ from onceflow.engine.adapter.repartition import (
     derive_repartition_topic,
 )
 from onceflow.engine.adapter.sensor_hooks import SensorHooks
+from onceflow.engine.adapter.service_logs import format_only_enabled_logs
 from onceflow.engine.adapter.stream_selection import limit_to_selection, report_undecoded
 from onceflow.engine.adapter.stream_take import TakeBuffer
 from onceflow.engine.adapter.stream_turns import add_reader, begin_turn, end_turn
@@ -162,6 +163,7 @@ class Stream(UnsupportedJoinsMixin[V_co]):
 
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **{**options, "loop": None})  # use the running event loop
+        format_only_enabled_logs(self)
         self.subscriptions: dict[str, Any] = {}
         self.reader = StreamReader(self._get_last_delivered_records)
         self._turn_ends_s = 0.0

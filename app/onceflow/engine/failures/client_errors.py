@@ -9,6 +9,7 @@ import errno
 import re
 from collections.abc import Callable, Iterator, Mapping
 from enum import Enum, auto
+from functools import partial
 from typing import Any, Final, cast
 
 from onceflow.public_names import get_public_name
@@ -266,10 +267,12 @@ def _get_wrapped_error(error: BaseException) -> BaseException | None:
 def read_path(holder: object, *names: str) -> Any:
     """Follow attributes and keys of dicts, and return None if one is missing."""
     for name in names:
+        if holder is None:
+            break
         if isinstance(holder, dict):
             holder = cast("dict[str, object]", holder).get(name)
         else:
-            holder = _try(lambda of=holder, name=name: getattr(of, name))
+            holder = _try(partial(getattr, holder, name, None))
     return holder
 
 

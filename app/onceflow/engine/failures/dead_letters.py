@@ -17,7 +17,7 @@ of the replayed record.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -447,6 +447,11 @@ class DeadLetterWriter(EpochListener):
         text = format_error(error, redact_text)
         self.errors[partition, offset, agent] = _LastError(text)
         return text
+
+    def forget_errors(self, committed: Mapping[Partition, int]) -> None:
+        """Forget the errors of the records before the ``committed`` offsets."""
+        for key in [each for each in self.errors if each[1] < committed.get(each[0], each[1])]:
+            del self.errors[key]
 
     def report_failure(self, suspected: SuspectedFailureRecords, error: BaseException) -> ErrorText:
         """Log and count an agent's failure, and store its error text for the dead letter.

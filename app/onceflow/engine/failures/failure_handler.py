@@ -908,6 +908,8 @@ class FailureHandler(EpochListener):
             self.policy.on_commit(ended.offsets, self.inbox.machine.committed_attempts)
         if self.policy.has_no_pending_failures:
             self.dead_letters.errors.clear()
+        else:  # One record may be retried for days, while any number of others fail.
+            self.dead_letters.forget_errors(ended.offsets)
 
     def on_client_error(self, error: BaseException) -> None:
         """Log a transient error of the Kafka client, or stop the worker for any other error."""
