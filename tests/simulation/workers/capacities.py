@@ -39,6 +39,7 @@ _COUNTS = {
     "_CACHED_SEGMENTS_MAX JOINED_ROWS_PER_EPOCH",
     "engine.joins.table_join": "BACKFILL_ROWS_MAX",
     "engine.output.pending_sends": "_SENDS_PER_TURN",
+    "engine.ordering.own_sources": "_LOOK_AHEAD_RECORDS_MAX",
     "engine.output.sender": "_SINGLE_SENDS_MAX",
     "engine.stores.global_table_replica": "REPLICA_ROWS_CACHED_MAX",
     "engine.stores.table_partition": "_PREFETCH_MIN _PREFETCH_MAX CACHED_CELLS_MAX",

@@ -487,6 +487,16 @@ class OrderPlan:
 
         Behind a send or a join, a record can be older than its sort key without being late.
         """
+        if topic not in self._event_time_keys:
+            self._event_time_keys[topic] = self._find_event_time_keys(topic)
+        return self._event_time_keys[topic]
+
+    @cached_property
+    def _event_time_keys(self) -> dict[str, bool]:
+        """The answers so far. Each commit asks for each sorted partition with records."""
+        return {}
+
+    def _find_event_time_keys(self, topic: str) -> bool:
         if topic in self.sorted_topics:
             sources = self.origins.get(topic, ())
             return topic in self.sortable and all(map(self.has_event_time_keys, sources))

@@ -62,6 +62,7 @@ class _Question:
     wanted: Bound
     ends: Mapping[Partition, int]
     reached: bytes = NO_KEY
+    slowest: Partition | None = None
 
 
 @dataclass(slots=True)
@@ -143,9 +144,14 @@ class SourceProgress:
 
     def _answer(self, question: _Question, now_s: float) -> Bound | None:
         poll, wanted = question.wanted
-        key, slowest = min(
-            [(self._get_bound(each, end, poll, now_s), each) for each, end in question.ends.items()]
-        )
+        ends, slowest = question.ends, question.slowest
+        if slowest and self._get_bound(slowest, ends[slowest], poll, now_s) <= question.reached:
+            key = question.reached  # While it stands still, the others do not matter.
+        else:
+            key, slowest = min(
+                [(self._get_bound(e, end, poll, now_s), e) for e, end in ends.items()]
+            )
+        question.slowest = slowest
         if key < wanted:
             self.slowest = self.slowest or slowest
         if key <= question.reached:

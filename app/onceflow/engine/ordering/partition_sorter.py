@@ -115,14 +115,14 @@ class PartitionSorter:
             rows = [each for each in rows if each[1] != restored.next_offset]
         is_sorted = all(map(itemgetter(0), rows))
         for has_keys, part in [(True, rows)] if is_sorted else groupby(rows, lambda e: bool(e[0])):
-            self._add_rows(sorted(part), has_keys=has_keys)
+            self._add_rows(sorted(part), run.size_bytes // len(run), has_keys=has_keys)
         self.advance(run.offsets[-1] + 1)
 
-    def _add_rows(self, rows: list[Row], *, has_keys: bool) -> None:
+    def _add_rows(self, rows: list[Row], mean_bytes: int, *, has_keys: bool) -> None:
         if not has_keys and not (self._ends_without_keys and self._closed):
             self._close_buffer()
             self._closed.append(self._create_buffer())
-        (self._open if has_keys else self._closed[-1]).add(rows)
+        (self._open if has_keys else self._closed[-1]).add(rows, mean_bytes)
         self._ends_without_keys = not has_keys
 
     def _close_buffer(self) -> None:

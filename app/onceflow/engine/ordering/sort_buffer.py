@@ -72,7 +72,7 @@ def to_run(partition: Partition, rows: list[Row], positions: list[int]) -> Recor
 
 def _measure_bytes(rows: list[Row]) -> int:
     keys, values, headers = ([*filter(None, map(itemgetter(each), rows))] for each in (2, 3, 5))
-    return total_size_bytes(keys, values, headers) + len(rows) * _ROW_OVERHEAD_BYTES
+    return total_size_bytes(keys, values, headers)
 
 
 @dataclass(slots=True, eq=False)
@@ -115,11 +115,13 @@ class SortBuffer:
             self._lowest_offset = min([each.lowest_offset for each in self._chunks])
         return self._lowest_offset
 
-    def add(self, rows: list[Row]) -> None:
-        """Add records, which must be sorted."""
+    def add(self, rows: list[Row], mean_bytes: int | None = None) -> None:
+        """Add records, which must be sorted. Their mean size is measured unless it is given."""
         if not rows:
             return
-        row_bytes = _measure_bytes(rows) // len(rows)
+        if mean_bytes is None:
+            mean_bytes = _measure_bytes(rows) // len(rows)
+        row_bytes = mean_bytes + _ROW_OVERHEAD_BYTES
         size = max(1, min(_CHUNK_RECORDS, _CHUNK_BYTES // row_bytes))
         for start in range(0, len(rows), size):
             part = rows[start : start + size]

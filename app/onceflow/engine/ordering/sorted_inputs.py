@@ -84,7 +84,9 @@ class SortedInputs(EpochListener):
             if not has_sort_keys(run):
                 return False
             is_sent = self._graph.flow.get_processors(Access.SENDS, run.topic)
-            if not (is_sent or run.topic in self._graph.sortable.union(self._graph.origins)):
+            if not (
+                is_sent or run.topic in self._graph.sortable or run.topic in self._graph.origins
+            ):
                 remove_sort_keys(run)  # They are for another application.
                 return False
         sorter = self._busy[run.partition] = self._get_sorter(run.partition)

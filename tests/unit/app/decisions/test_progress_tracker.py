@@ -61,6 +61,21 @@ def test_a_source_is_waited_for_while_it_has_lag_or_has_just_advanced():
     assert (poll(62, 10, 90), progress.find_sources_ahead(50)) == (LAST_KEY, set())
 
 
+@pytest.mark.parametrize("count", [48, 480])
+def test_a_poll_visits_each_source_once_however_long_one_is_down(count, monkeypatch):
+    upstream = WaitGraph({}, {}, {}, {}).build_upstream(["in"], {"in": count})
+    progress, visits = SourceProgress(upstream, lambda _: 0), []
+    get_bound = progress._get_bound
+    monkeypatch.setattr(progress, "_get_bound", lambda *e: visits.append(e) or get_bound(*e))
+    for second in range(1, 40):
+        snapshots = dict.fromkeys(upstream.inputs, PartitionSnapshot(second, second, second))
+        snapshots[down := upstream.inputs[7]] = PartitionSnapshot(0, second, 1)
+        visits.clear()
+        progress.add_poll(Poll(second, second, {}), snapshots)
+    assert progress.slowest == down
+    assert len(visits) < count + 40
+
+
 @pytest.mark.parametrize("seed", seeds(100, regular=5))
 def test_no_record_is_on_its_way_below_the_frontier(seed):
     """A record is the step at which it entered a random graph of topics."""
