@@ -116,9 +116,9 @@ class EffectApplier(EpochListener):
     def check_reads(self, record: PendingRecord) -> bool:
         """Return whether a buffered record's reads still hold. If not, it runs again."""
         work = record.work
-        for table, key, row in work.effects.reads.values():
-            if table.parts[work.run.number].read_row(key) != row:
-                self.contention.count_conflict(work, table.name)
+        for entry in work.effects.reads.values():
+            if entry.table.parts[work.run.number].read_row(entry.key) != entry.row:
+                self.contention.count_conflict(work, entry.table.name)
                 self.set_stage(record, RecordStage.WAITING)
                 return False
         return True
@@ -175,7 +175,7 @@ class EffectApplier(EpochListener):
             self._apply_in_order(self._iter_early_records())
 
     def _apply_in_order(self, records: Iterable[PendingRecord]) -> None:
-        blocked = set[str]()
+        blocked: set[str] = set()
         with self.failures.stores.abandon_if_damaged():
             for record in records:
                 if self.failures.is_attempt_void:
@@ -197,7 +197,9 @@ class EffectApplier(EpochListener):
         return is_next and self.must_wait_for_turn(record)
 
     def _is_blocked(self, work: RecordWork, tables: set[str]) -> bool:
-        return self.contention.is_in_use(tables) or any(
+        if self.contention.is_in_use(tables):
+            return True
+        return bool(self.contention.in_turn) and any(
             each.run.number == work.run.number
             and each.sequence < work.sequence
             and not each.effects.reads.keys().isdisjoint(work.effects.writes)
@@ -316,5 +318,5 @@ def _apply_writes_and_sends(effects: BufferedEffects) -> None:
         entry.table.part_for_read(entry.key)  # The dataflow graph learns of the read.
     for send in effects.sends:
         send()
-    for table, key, row in effects.writes.values():
-        table.part_for_write(key).write_row(key, row)
+    for entry in effects.writes.values():
+        entry.table.part_for_write(entry.key).write_row(entry.key, entry.row)

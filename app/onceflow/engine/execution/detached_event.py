@@ -7,8 +7,9 @@ applies the buffer later.
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass, field
-from typing import Any, NamedTuple, NoReturn
+from typing import Any, NoReturn
+
+from msgspec import Struct
 
 from onceflow.engine.execution.record_event import RecordEvent, get_current_ref
 from onceflow.errors import OutsideRecord
@@ -17,7 +18,7 @@ type EntryId = tuple[str, bytes]
 """The name of a table, and a store key."""
 
 
-class TableEntry(NamedTuple):
+class TableEntry(Struct, frozen=True):
     """An entry with its encoded value, which is None if the entry is absent."""
 
     table: Any
@@ -25,8 +26,7 @@ class TableEntry(NamedTuple):
     row: bytes | None
 
 
-@dataclass(slots=True, eq=False)
-class BufferedEffects:
+class BufferedEffects(Struct, eq=False):
     """What one run of a record has read, and what it wants to happen.
 
     Fields:
@@ -35,10 +35,10 @@ class BufferedEffects:
         is_void: Whether the run could not read its tables, and has to be repeated.
     """
 
-    reads: dict[EntryId, TableEntry] = field(default_factory=dict[EntryId, TableEntry])
-    writes: dict[EntryId, TableEntry] = field(default_factory=dict[EntryId, TableEntry])
-    sends: list[Callable[[], object]] = field(default_factory=list[Any])
-    rows: list[Any] = field(default_factory=list[Any])
+    reads: dict[EntryId, TableEntry] = {}
+    writes: dict[EntryId, TableEntry] = {}
+    sends: list[Callable[[], object]] = []
+    rows: list[Any] = []
     is_void: bool = False
 
     @property

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from copy import deepcopy
 from dataclasses import dataclass
-from typing import Any, NamedTuple, NoReturn, cast
+from typing import Any, NoReturn, cast
+
+from msgspec import Struct
 
 from onceflow.decisions.dataflow import Access
 from onceflow.engine.execution.cross_thread_calls import WrongThreadError
-from onceflow.engine.execution.detached_event import DetachedEvent, TableEntry
+from onceflow.engine.execution.detached_event import DetachedEvent, EntryId, TableEntry
 from onceflow.engine.execution.side_effect_guard import TABLE_WRITE
 from onceflow.engine.serde.table_codec import UnwindowedTableCodec
 from onceflow.engine.stores.cache_entry import ABSENT
@@ -47,9 +49,9 @@ def get_detached_part(table: Any, event: DetachedEvent, *, is_write: bool) -> An
     return _DetachedPartition(table, table.parts[event.batch.number], event)
 
 
-class _Cell(NamedTuple):
+class _Cell(Struct, frozen=True):
     key: Any
-    store_key: bytes
+    entry_id: EntryId
     fresh: bool = False
 
 
@@ -67,12 +69,14 @@ class _DetachedPartition:
 
     def cell_to_write(self, key: Any) -> _Cell:
         cell = self.part.cell_to_read(key)
+        if key.__class__ is str:
+            return _Cell(key, (self.table.name, cell.store_key))
         if cell.value is ABSENT and not isinstance(key, str | bytes):
             # The table cannot find an equal key, such as 1 for 1.0, that is only in the buffer.
-            for (_, store_key), entry in self.event.effects.writes.items():
+            for entry_id, entry in self.event.effects.writes.items():
                 if entry.table is self.table and entry.key == key:
-                    return _Cell(entry.key, store_key)
-        return _Cell(deepcopy(key), cell.store_key)
+                    return _Cell(entry.key, entry_id)
+        return _Cell(deepcopy(key), (self.table.name, cell.store_key))
 
     def get_value(self, key: Any) -> Any:
         return self.decode_cell(self.cell_to_write(key))
@@ -83,19 +87,17 @@ class _DetachedPartition:
 
     def _peek_entry(self, cell: _Cell) -> TableEntry:
         """Return the entry as the other records have left it."""
-        stored = TableEntry(self.table, cell.key, self.part.read_row(cell.key))
-        return (
-            self.event.find_buffered(self.part.number, (self.table.name, cell.store_key)) or stored
-        )
+        buffered = self.event.find_buffered(self.part.number, cell.entry_id)
+        return buffered or TableEntry(self.table, cell.key, self.part.read_row(cell.key))
 
     def _note_read(self, cell: _Cell, entry: TableEntry) -> TableEntry:
-        self.event.effects.reads[self.table.name, cell.store_key] = entry
+        self.event.effects.reads[cell.entry_id] = entry
         return entry
 
     def _find_entry(self, cell: _Cell) -> TableEntry | None:
         """Return the entry as the record has last written or read it."""
-        effects, entry_id = self.event.effects, (self.table.name, cell.store_key)
-        return effects.writes.get(entry_id) or effects.reads.get(entry_id)
+        effects = self.event.effects
+        return effects.writes.get(cell.entry_id) or effects.reads.get(cell.entry_id)
 
     def write(self, cell: _Cell, value: Any) -> None:
         codec = cast("UnwindowedTableCodec", self.part.codec)
@@ -110,7 +112,8 @@ class _DetachedPartition:
         self._buffer(cell, None)
 
     def _buffer(self, cell: _Cell, row: bytes | None) -> None:
-        table = self.table
-        self.part.check_entry_size(cell.store_key, row)
-        writes = self.event.get_effects(f"{TABLE_WRITE} {table.name}").writes
-        writes[table.name, cell.store_key] = TableEntry(table, cell.key, row)
+        name, store_key = cell.entry_id
+        if len(store_key) + len(row or b"") > self.part.size_limit.safe_bytes:
+            self.part.check_entry_size(store_key, row)
+        writes = self.event.get_effects(f"{TABLE_WRITE} {name}").writes
+        writes[cell.entry_id] = TableEntry(self.table, cell.key, row)

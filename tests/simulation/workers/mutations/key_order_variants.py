@@ -10,7 +10,7 @@ MUTATIONS = (
     Mutation(
         "no-conflict-check",
         "A pending record takes effect although an entry has changed since it has read it.",
-        Edit(_APPLIER, ".read_row(key) != row:", ".read_row(key) != row and False:"),
+        Edit(_APPLIER, " != entry.row:", " != entry.row and False:"),
         scenario="key_order",
     ),
     Mutation(
