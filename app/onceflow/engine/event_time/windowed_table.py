@@ -11,6 +11,7 @@ store.
 
 from __future__ import annotations
 
+import operator
 from collections.abc import Callable, Iterator, KeysView
 from datetime import datetime
 from functools import partial
@@ -103,6 +104,7 @@ class WindowedCodec:
     ) -> None:
         self.name = plain.name
         self.stable = plain.stable
+        self.values = plain.values
         self._plain = plain
         self.variety, self.marks_keys = plain.variety, plain.marks_keys
         self.key_warnings = plain.key_warnings
@@ -299,7 +301,13 @@ class WindowSet(ValueOperand, FaustWindowSet[Any, V]):
         if wrapper.key_index_table is not None and (cells or timestamp >= part.late.late_before_s):
             wrapper.on_set_key(key, value)
         for cell in cells:
-            present = cell.value if cell.fresh else part.decode_cell(cell)
+            if cell.fresh:
+                present = cell.value
+            elif value.__class__ is list and op is operator.add:
+                part.write(cell, table.appends.concatenate(part, cell, value))
+                continue
+            else:
+                present = part.decode_cell(cell)
             if present is ABSENT:
                 present = table.__missing__(key)
             part.write(cell, op(present, value))

@@ -7,6 +7,7 @@ whole row, so size checks, rollbacks and commits work as for any other write.
 
 from __future__ import annotations
 
+import operator
 from types import FrameType
 from typing import Any, Final, cast
 
@@ -33,8 +34,8 @@ class AppendedValues:
     """Knows the long collections of one table that the current epoch has written.
 
     Attributes:
-        is_active: Whether the epoch has read a long collection twice. Until then, reads skip this
-            class.
+        is_active: Whether the epoch has read a long collection twice. Until then, reads of keys
+            skip this class.
     """
 
     __slots__ = ("_backoff", "_codec", "_reads_to_skip", "_stored", "is_active")
@@ -76,7 +77,15 @@ class AppendedValues:
                 self._back_off()
                 return value
             self._stored[cell] = stored
+            self.is_active = True
         return UnreadValue(self, cell, stored)
+
+    def concatenate(self, part: TablePartition, cell: TableCacheEntry, items: list[Any]) -> Any:
+        """Return what to write for the sum of an entry's value and a list, as for a window."""
+        present = self.read(part, cell)
+        return (
+            operator.iadd(present, items) if present.__class__ is UnreadValue else present + items
+        )
 
     def decode_items(self, stored: StoredItems) -> Any:
         self._back_off()

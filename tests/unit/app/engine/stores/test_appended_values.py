@@ -124,24 +124,50 @@ def run_steps(directory, kind, body, count=3 * LONG_ITEMS):
     driver.close()
 
 
-@pytest.mark.parametrize("count", [40, 400])
-@pytest.mark.parametrize(("kind", "body"), ADDING.values(), ids=ADDING)
-def test_each_item_is_encoded_a_fixed_number_of_times(tmp_path, monkeypatch, kind, body, count):
-    items = []
+@pytest.fixture
+def items(monkeypatch):
+    """The sizes of the values that tables without a type have encoded or decoded."""
+    sizes = []
     encode, decode = value_codec.encode_typed_value, value_codec.decode_typed_value
 
     def count_encoded(value, **options):
-        items.append(len(value))
+        sizes.append(len(value))
         return encode(value, **options)
 
     def count_decoded(row):
-        items.append(len(value := decode(row)))
+        sizes.append(len(value := decode(row)))
         return value
 
     monkeypatch.setattr(value_codec, "encode_typed_value", count_encoded)
     monkeypatch.setattr(value_codec, "decode_typed_value", count_decoded)
+    return sizes
+
+
+@pytest.mark.parametrize("count", [40, 400])
+@pytest.mark.parametrize(("kind", "body"), ADDING.values(), ids=ADDING)
+def test_each_item_is_encoded_a_fixed_number_of_times(tmp_path, items, kind, body, count):
     run_steps(tmp_path, kind, body, count)
     assert sum(items) < 3 * LONG_ITEMS**2 + 7 * count
+
+
+@pytest.mark.parametrize("count", [40, 400])
+async def test_windows_encode_each_item_a_fixed_number_of_times(tmp_path, items, count):
+    app = onceflow.App("shop", topic_partitions=1, web_enabled=False)
+    closed = []
+    table = app.Table("t", default=list, on_window_close=lambda _, value: closed.append(value))
+    table = table.hopping(60, 30, grace=1)
+
+    @app.agent(app.topic("in", key_type=str, value_type=int))
+    async def collect(stream):
+        async for key, number in stream.items():
+            table[key] += [(number, "a")]
+
+    async with TopologyDriver(app, tmp_path) as driver:
+        for number in range(count):
+            await driver.feed("in", number, key="k", timestamp=NOON + 1)
+        await driver.finish()
+    assert closed == [[(number, "a") for number in range(count)]] * 2
+    assert sum(items) < 2 * (3 * LONG_ITEMS**2 + 7 * count)
 
 
 @pytest.mark.parametrize("body", READING.values(), ids=READING)
