@@ -92,11 +92,11 @@ def long_value(program, random):
     """The value is long from the start, and the code only adds to it."""
     default, text = random.choice(
         [
-            ("[0] * 20", 'logs[customer] += [order["id"]]'),
+            ("[0] * 300", 'logs[customer] += [order["id"]]'),
             ("[{}] * 20", "log = logs[customer]\nPAUSE\nlog.append(order)\nlogs[customer] = log"),
-            ("[0] * 20", 'logs[customer].append(order["id"])\nPAUSE'),
+            ("[0] * 300", 'logs[customer].append(order["id"])\nPAUSE'),
             (
-                "dict.fromkeys('abcdefghijklmnopqrst')",
+                "dict.fromkeys(map(str, range(70)))",
                 'logs[customer][order["item"]] = order["id"]',
             ),
         ]

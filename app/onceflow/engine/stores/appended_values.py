@@ -25,9 +25,23 @@ from onceflow.serialization.tables.unread_value import (
     UnreadValue,
     describe_items,
 )
+from onceflow.serialization.tables.value_snapshots import SCALARS
 
 _BACKOFF_READS_MAX: Final = 64
 """The most reads that get an ordinary value because a stand-in had to be decoded."""
+
+
+def is_long(value: Any) -> bool:
+    """Return whether a value is a collection that takes longer to encode than to add to."""
+    cls = value.__class__
+    if cls not in COLLECTIONS or len(value) < LONG_ITEMS:
+        return False
+    # Lists and dicts of JSON's scalars are copied and encoded without a walk in Python.
+    if cls is list and value[0].__class__ in SCALARS:
+        return len(value) >= LONG_ITEMS**2
+    if cls is dict and next(iter(value.values())).__class__ in SCALARS:
+        return len(value) >= LONG_ITEMS * 4
+    return True
 
 
 class AppendedValues:
@@ -71,7 +85,7 @@ class AppendedValues:
         stored = self._stored.get(cell)
         if stored is None or stored.encoded.row != row:
             value = part.decode_cell(cell)
-            if value.__class__ not in COLLECTIONS or len(value) < LONG_ITEMS:
+            if not is_long(value):
                 return value
             if not self._codec.can_add_items or (stored := describe_items(row, value)) is None:
                 self._back_off()

@@ -29,7 +29,7 @@ from onceflow.engine.execution.record_event import (
     current_event_ref,
     get_current_ref,
 )
-from onceflow.engine.stores.appended_values import AppendedValues
+from onceflow.engine.stores.appended_values import AppendedValues, is_long
 from onceflow.engine.stores.value_flow import (
     SITES,
     Origin,
@@ -298,7 +298,8 @@ class ValueTracker:
         place = record.batch.number, index
         kept = self._kept.get(place, ()) if is_read else ()
         for old in kept:
-            self._appends.is_active |= value.__class__ in COLLECTIONS and len(content) >= LONG_ITEMS
+            may_be_long = value.__class__ in COLLECTIONS and len(content) >= LONG_ITEMS
+            self._appends.is_active = self._appends.is_active or (may_be_long and is_long(value))
             try:
                 now = dumps(
                     old.value.__dict__ if old.has_attributes else old.value, MARSHAL_VERSION

@@ -23,6 +23,7 @@ from faust.exceptions import KeyDecodeError
 from onceflow.engine.clients.topic_creation import ROWS_SUFFIX
 from onceflow.engine.context.component_registry import get_component_registry
 from onceflow.engine.context.worker_context import get_context
+from onceflow.engine.execution.detached_event import DetachedEvent
 from onceflow.engine.execution.record_event import RecordEvent, get_current_ref, is_part_of_batch
 from onceflow.engine.execution.stream_reader import InFlightBatch
 from onceflow.engine.stores.key_parts import (
@@ -461,9 +462,14 @@ class KeyPlacement:
         """
         reference = get_current_ref(None)
         record: Any = reference and reference()
+        table = self._table
+        if isinstance(record, DetachedEvent) and not (
+            table.is_replicated or table.materialized_topics
+        ):
+            record.reject(f"scans the table {self._name}")  # Only an ordinary record can.
         if (
             not isinstance(record, RecordEvent)
-            or self._table.materialized_topics  # The followed topic is partitioned by whole keys.
+            or table.materialized_topics  # The followed topic is partitioned by whole keys.
             or self._diagnostics.is_silenced(DiagnosticKind.TABLE_ROWS_ELSEWHERE, self._name)
         ):
             return False

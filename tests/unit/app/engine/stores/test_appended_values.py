@@ -18,6 +18,7 @@ import onceflow
 from harness.driver.table_driver import TableDriver, make_app
 from harness.sampling import seeds
 from onceflow.engine.serde import value_codec
+from onceflow.engine.stores import appended_values
 from onceflow.engine.stores.appended_values import AppendedValues
 from onceflow.engine.stores.table_partition import create_rollback_point
 from onceflow.errors import ConfigError
@@ -58,6 +59,12 @@ def define(body, table, **names):
     namespace = {"__name__": "shop", "t": table, "seen": [], **names}
     exec(compile(f"def step(k, x):\n{indent(body, '    ')}", "<shop>", "exec"), namespace)
     return namespace["step"]
+
+
+@pytest.fixture(autouse=True)
+def same_length_for_all_items(monkeypatch):
+    """Collections of scalars count as long at the same size as others, so that tests are short."""
+    monkeypatch.setattr(appended_values, "SCALARS", frozenset())
 
 
 @pytest.fixture

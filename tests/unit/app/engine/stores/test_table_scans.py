@@ -310,6 +310,21 @@ async def test_a_followed_table_is_scanned_only_if_it_is_whole(tmp_path, kind, o
     assert seen == ([] if is_refused else [[(f"a:{n}", 5) for n in range(1, 5)]])
 
 
+async def test_an_agent_in_key_order_scans_by_prefix(tmp_path):
+    app = create_app(2)
+    table = app.Table("t")
+
+    @app.agent(app.topic("in", key_type=str, value_type=int), concurrency=2, in_order="key")
+    async def handle(stream):
+        async for key, number in stream.items():
+            table[f"{key}:{number}"] = len(table.keys(prefix=f"{key}:"))
+
+    async with TopologyDriver(app, tmp_path) as driver:
+        await driver.feed_many("in", [("a", 0), ("a", 1), ("b", 2), ("a", 3)])
+        await driver.settle()
+        assert driver.table("t") == {"a:0": 0, "a:1": 1, "b:2": 0, "a:3": 2}
+
+
 def test_a_prefix_that_cannot_be_searched_is_an_error():
     app = make_app()
     with pytest.raises(TypeError, match="Pass a string"):
