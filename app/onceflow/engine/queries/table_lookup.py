@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 from onceflow.decisions.query_routing import ReadConsistency
 from onceflow.engine.context.worker_context import get_context
@@ -31,16 +31,42 @@ from onceflow.limits import STATE_RESPONSE_MARGIN_S, STATE_ROWS_MAX
 from onceflow.serialization.tables.key_equality import KeyEncodingCount, serialize_key_structure
 from onceflow.state.restore import StoreKeyLayout
 
+type _Execute = Callable[[StateQuery], Awaitable[dict[str, Any]]]
 
-async def look_up_key(
-    execute: Callable[[StateQuery], Awaitable[dict[str, Any]]],
+
+class _LookupCodec(NamedTuple):
+    """Converts between the application's keys and values, and those of queries."""
+
+    encode_key: Callable[[Any], bytes]
+    decode_value: Callable[[Any], Any]
+    has_other_encodings: Callable[[Any], bool]
+
+
+class TableLookups:
+    """Answers the lookups of one worker. ``execute`` runs an interactive query."""
+
+    def __init__(self, execute: _Execute) -> None:
+        self._execute = execute
+        self._codecs: dict[str, _LookupCodec] = {}
+
+    async def look_up(
+        self, source: StoredTable | WindowedAggregate, request: LookupRequest
+    ) -> Found:
+        if source.name not in self._codecs:
+            self._codecs[source.name] = _create_codec(source)
+        return await _look_up_key(self._execute, source, self._codecs[source.name], request)
+
+
+async def _look_up_key(
+    execute: _Execute,
     source: StoredTable | WindowedAggregate,
+    codec: _LookupCodec,
     request: LookupRequest,
 ) -> Found:
     window_ms, after, window_type = _to_ms(request.window), request.after, _window_type(source)
     query = StateQuery(
         table=source.name,
-        key=_encode_key(source, request.key).hex(),
+        key=codec.encode_key(request.key).hex(),
         read=ReadConsistency(request.read),
         at_ms=_to_ms(request.at),
         from_ms=None if window_ms is None else window_ms - window_type.lookback_ms,
@@ -50,11 +76,11 @@ async def look_up_key(
         limit=STATE_ROWS_MAX,
         is_encoded=True,
     )
-    look_up = partial(_read_rows, execute, source, request.key, query)
+    look_up = partial(_read_rows, execute, codec, request.key, query)
     rows, as_of = await look_up(request.speculation and request.speculation.writes)
     if request.speculation is not None:
         request.speculation.answers.append((partial(_read_only_rows, look_up), rows))
-    decode = _get_value_decoder(source)
+    decode = codec.decode_value
     found = [
         FoundRow(decode(row["value"]), _window_to_seconds(row.get("window")), row["partition"])
         for row in rows
@@ -69,7 +95,7 @@ async def look_up_key(
             valued = _select_current_rows(window_type, found, now_ms)
         else:  # The response ends before the newest windows.
             present = request._replace(window=now_ms / 1000, after=reflected)
-            valued = (await look_up_key(execute, source, present)).rows
+            valued = (await _look_up_key(execute, source, codec, present)).rows
     return Found(results, reflected, valued[0].value if valued else None)
 
 
@@ -90,14 +116,14 @@ type _Rows = tuple[list[dict[str, Any]], list[dict[str, Any]]]
 
 
 async def _read_rows(
-    execute: Callable[[StateQuery], Awaitable[dict[str, Any]]],
-    source: StoredTable | WindowedAggregate,
+    execute: _Execute,
+    codec: _LookupCodec,
     key: Any,
     query: StateQuery,
     writes: UncommittedWrites | None,
 ) -> _Rows:
     if writes is not None:
-        written = writes.rows.get(source.name)
+        written = writes.rows.get(query.table)
         if written is None or (written and query.at_ms is not None):
             await writes.wait_for_commit()
         else:
@@ -106,10 +132,10 @@ async def _read_rows(
         async with asyncio.timeout(query.wait_s + STATE_RESPONSE_MARGIN_S):
             with unguarded():  # The query may go to another worker.
                 document = await execute(query)
-                if not document.get("rows") and document.get("partition") is None:
-                    document = (
-                        await _query_other_key_encodings(execute, source, key, query) or document
-                    )
+                is_missing = not document.get("rows") and document.get("partition") is None
+                if is_missing and codec.has_other_encodings(key):  # such as 1.5 and 1.50
+                    equal_to = serialize_key_structure(key).hex()
+                    document = await execute(query._replace(equal_to=equal_to))
     except TimeoutError:
         raise Unanswered(503, "Kafka or the worker that owns the key did not respond.") from None
     if (rows := document.get("rows")) is not None:
@@ -147,24 +173,6 @@ def copy_uncommitted_rows(
         return None
 
 
-async def _query_other_key_encodings(
-    execute: Callable[[StateQuery], Awaitable[dict[str, Any]]],
-    source: StoredTable | WindowedAggregate,
-    key: Any,
-    query: StateQuery,
-) -> dict[str, Any] | None:
-    """Run ``query`` again, this time matching other encodings of ``key``.
-
-    Equal keys can be stored with different encodings, such as 1.5 and 1.50. Return None if
-    ``key`` can have no other encoding.
-    """
-    if isinstance(source, WindowedAggregate):
-        return None
-    if UnwindowedTableCodec(source).variety(key) is not KeyEncodingCount.MANY:
-        return None
-    return await execute(query._replace(equal_to=serialize_key_structure(key).hex()))
-
-
 def _window_type(source: object) -> WindowType:
     """Return a table's `WindowType`. A columnar aggregate gets the default `WindowType()`."""
     return source.kind.window_type if isinstance(source, StoredTable) else WindowType()
@@ -178,22 +186,32 @@ def _window_to_seconds(window: dict[str, int] | None) -> tuple[float, float] | N
     return None if window is None else (window["start_ms"] / 1000, window["end_ms"] / 1000)
 
 
-def _encode_key(source: StoredTable | WindowedAggregate, key: Any) -> bytes:
+def _create_codec(source: StoredTable | WindowedAggregate) -> _LookupCodec:
     if isinstance(source, WindowedAggregate):
-        return key if isinstance(key, bytes) else str(key).encode()
+        return _LookupCodec(
+            encode_key=lambda key: key if isinstance(key, bytes) else str(key).encode(),
+            decode_value=lambda shown: shown,
+            has_other_encodings=lambda _: False,
+        )
     codec = UnwindowedTableCodec(source)
+    return _LookupCodec(
+        encode_key=_get_key_encoder(source, codec),
+        decode_value=_get_value_decoder(source, codec),
+        has_other_encodings=lambda key: codec.variety(key) is KeyEncodingCount.MANY,
+    )
+
+
+def _get_key_encoder(source: StoredTable, codec: UnwindowedTableCodec) -> Callable[[Any], bytes]:
     if source.layout is StoreKeyLayout.PLAIN:
-        return codec.store_key(key)
-    of_key = codec if source.layout in SET_LAYOUTS else WindowedCodec(codec)
-    return of_key.encode_inner_key(key)
+        return codec.store_key
+    return (codec if source.layout in SET_LAYOUTS else WindowedCodec(codec)).encode_inner_key
 
 
-def _get_value_decoder(source: StoredTable | WindowedAggregate) -> Callable[[Any], Any]:
+def _get_value_decoder(source: StoredTable, codec: UnwindowedTableCodec) -> Callable[[Any], Any]:
     """Return a function that decodes the values of a response into the application's types."""
     shape = create_row_decoder(source)
-    if isinstance(source, WindowedAggregate) or make_decoder_return_hex_values(shape) is shape:
+    if make_decoder_return_hex_values(shape) is shape:
         return lambda shown: shown
-    codec = UnwindowedTableCodec(source)
     if _window_type(source).row_format is WindowRowFormat.BLOCK:
         decode = source.create_codec().decode_value
     else:

@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import gc
 from collections.abc import Callable
-from functools import partial
 from importlib.metadata import version
 from platform import python_version
 from typing import TYPE_CHECKING, Any
@@ -30,7 +29,7 @@ from onceflow.engine.metadata import kinds
 from onceflow.engine.output.background_work import install_agent_job_marking
 from onceflow.engine.punctuation.punctuation import DueCallbackPunctuator
 from onceflow.engine.queries.query_service import QueryService
-from onceflow.engine.queries.table_lookup import look_up_key
+from onceflow.engine.queries.table_lookup import TableLookups
 from onceflow.engine.runtime.background_tasks import BackgroundTaskController
 from onceflow.engine.runtime.component_wiring import EngineComponents
 from onceflow.engine.runtime.deployment_refusal import refuse_harmful_deployment
@@ -195,7 +194,7 @@ class EngineRuntime(EngineComponents):
         self.background = BackgroundTaskController(self.context, self.graph)
         self.lifespan = LifespanRunner(self.context)
         self.lookup_client = LookupClient(
-            self.gate.loop, partial(look_up_key, self.queries.execute)
+            self.gate.loop, TableLookups(self.queries.execute).look_up
         )
         self.components.register(self, self.lookup_client)
         self._trimmed_s = self._housekeeping_s = 0.0

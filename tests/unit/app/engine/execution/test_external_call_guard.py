@@ -12,7 +12,6 @@ import sys
 import threading
 from contextlib import asynccontextmanager, closing, suppress
 from dataclasses import replace
-from functools import partial
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from urllib.request import urlopen
 
@@ -30,7 +29,7 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 
 import onceflow
 from onceflow.decisions.upgrade.cutover import UpgradeRole, UpgradeStage
-from onceflow.engine.queries.table_lookup import look_up_key
+from onceflow.engine.queries.table_lookup import TableLookups
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import ConfigError
 from onceflow.ids import Partition
@@ -273,7 +272,7 @@ async def test_lookups_and_the_schema_registry_are_not_blocked(service, tmp_path
                 await asyncio.to_thread(registry.fetch_latest, "orders")
 
     async with standby(app, tmp_path) as driver:
-        get_runtime(app).lookup_client.look_up = partial(look_up_key, ask_owner)
+        get_runtime(app).lookup_client.look_up = TableLookups(ask_owner).look_up
         await driver.feed("orders", 1)
         await driver.settle()
     assert service.paths[0] == "/"
