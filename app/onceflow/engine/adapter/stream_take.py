@@ -46,6 +46,7 @@ class TakeBuffer:
     Fields:
         held: Maps each partition to its list of collected records. A stale list must not be
             delivered.
+        out_of_turn: The partitions whose due lists wait for a record of another merged input.
     """
 
     stream: faust.Stream
@@ -60,6 +61,7 @@ class TakeBuffer:
         self.cursor = self.channel.cursor
         self.gate = self.cursor.gate
         self.held: dict[Partition, BufferedTakeRecords] = {}
+        self.out_of_turn: set[Partition] = set()
         self.attempt_id: AttemptId = self.gate.attempt_id
 
     async def iterate_event_lists(self) -> AsyncGenerator[list[RecordEvent]]:
@@ -128,6 +130,7 @@ class TakeBuffer:
     def _find_partition_to_deliver(self) -> Partition | None:
         """Return a partition whose collected records should go to the agent now, or None."""
         now_s = asyncio.get_running_loop().time()
+        self.out_of_turn.clear()
         for partition, collected in self.held.items():
             admitted = self._count_deliverable_records(partition)
             if not admitted:
@@ -145,10 +148,12 @@ class TakeBuffer:
 
     def _try_admit(self, partition: Partition, count: int) -> bool:
         """Return whether it is the turn of the first ``count`` collected records."""
+        records = self.held[partition].records[:count]
+        if (merge := self.cursor.find_merge(partition)) and not merge.try_deliver(records):
+            self.out_of_turn.add(partition)
+            return False
         turns = self.cursor.turns
-        return turns is None or turns.try_admit(
-            partition, _collect_keys(self.held[partition].records[:count])
-        )
+        return turns is None or turns.try_admit(partition, _collect_keys(records))
 
     def _is_waiting(self, partition: Partition) -> bool:
         return self.cursor.turns is not None and self.cursor.turns.is_waiting(partition)
@@ -226,7 +231,11 @@ class TakeBuffer:
             await self.cursor.waiters.wait()
             return
         timeout_s = None
-        due = [each.due_s for each in self.held.values() if not self._is_waiting(each.partition)]
+        due = [
+            each.due_s
+            for partition, each in self.held.items()
+            if not (partition in self.out_of_turn or self._is_waiting(partition))
+        ]
         if (due_s := min(due, default=math.inf)) < math.inf:
             timeout_s = max(0.0, due_s - asyncio.get_running_loop().time())
         try:

@@ -345,10 +345,9 @@ class SubscriptionCursor:
             self.gate.closed or self._is_reply_awaited(batch) or pacer.try_admit(batch)
         ):
             return False
-        if (merge := self.find_merge(batch.partition)) is not None:
-            if merge.find_stop(batch, start, start + 1) == start:
-                return False
-            merge.free_until = start + 1
+        merge = self.find_merge(batch.partition)
+        if merge is not None and merge.find_stop(batch, start, start + 1) == start:
+            return False
         self.merge = merge
         if pacer.paces:
             pacer.on_begun(batch)

@@ -6,6 +6,12 @@ reader gives way, and may work on another task meanwhile. Heads are derived from
 an abort, a retry or a rebalance leaves nothing to repair. `ordering.merge_heads` chooses whom to
 ask.
 
+Two rules keep records from overlapping, even if an older one arrives while a newer one is read:
+
+- A reader gets a *permit* only while no other input has a record in flight. That also holds where
+  times do not decide: when a reader catches up for a commit, and when ``take()`` delivers a list.
+- A permit ends those of all peers. So one that has lasted through an ``await`` is still safe.
+
 Several merged agents on one partition get each record in the order of their declaration. Any other
 reader of the partition *trails* them. If it were ahead, a commit would force them to catch up.
 
@@ -77,6 +83,7 @@ class PeerGroup:
         tables: The inputs that tables follow.
         readers: The subscriptions of all inputs.
         turn_takers: For each subscription, its partitions that are merged with exactly this group.
+        permitted: Of the readers of those partitions, the only one that may have a permit.
     """
 
     def __init__(self, inputs: Sequence[MergedInput], followed: Collection[str]) -> None:
@@ -85,6 +92,7 @@ class PeerGroup:
         self.tables = [each for each in inputs if each.partition.topic in followed]
         self.readers = [*{cursor: None for each in inputs for cursor in each.readers}]
         self.turn_takers: dict[SubscriptionCursor, set[Partition]] = {}
+        self.permitted: MergeReader | None = None
 
 
 @dataclass(slots=True, eq=False)
@@ -113,6 +121,14 @@ class MergedInput:
 
     def list_peers(self) -> list[MergedInput]:
         return [each for each in self.group.inputs.values() if each is not self]
+
+    def list_busy_peers(self) -> list[MergedInput]:
+        """Return the peers that have a record in flight."""
+        return [
+            peer
+            for peer in self.list_peers()
+            if any(e.in_progress and _may_be_processing(e, peer.partition) for e in peer.cursors)
+        ]
 
     def get_times(self, run: RecordRun) -> list[int]:
         """Return the times by which a run's records are merged."""
@@ -186,17 +202,15 @@ class MergedInput:
             return in_order
         topics = set[str]().union(*[each.find_awaited_topics() for each in waits.values()])
         until_ms = max([each.until_ms for each in waits.values()])
-        peers = self.list_peers()
         # Inputs that wait for entries must not wait for each other.
-        suppliers = [each for each in peers if each.partition.topic in topics and each not in waits]
+        suppliers = [e for e in self.list_peers() if e.partition.topic in topics and e not in waits]
         if self in waits and self._can_wait_for(suppliers):
             for peer in suppliers:  # The retry comes after them, however slow they are.
                 if (ms := peer.find_head_ms(waits[self].failed_s)) <= until_ms and ms < math.inf:
                     return UNKNOWN_HEAD_MS, peer
         if self.partition.topic not in topics:
             return in_order
-        busy = [each for each in peers if (at := each.find_next()) and at[1] is None]
-        ahead = find_lowest_head(self, suppliers + busy, arrived_s)
+        ahead = find_lowest_head(self, suppliers + self.list_busy_peers(), arrived_s)
         return ahead if ahead[0] < until_ms else (max(until_ms, in_order[0]), in_order[1])
 
     def _can_wait_for(self, suppliers: Iterable[MergedInput]) -> bool:
@@ -244,6 +258,13 @@ class MergedInput:
             if times_ms[index] > limit_ms:
                 return index
         return stop
+
+    def find_drain_stop(self, run: RecordRun, start: int, stop: int) -> int:
+        """Return `find_stop` for records that a commit needs, which wait for no older ones."""
+        if not (busy := self.list_busy_peers()):
+            return stop
+        self.awaited = busy[0]
+        return start + 1 if self.get_times(run)[start] == REQUEST_MS else start
 
     @property
     def is_in_time_order(self) -> bool:
@@ -294,7 +315,7 @@ class MergeReader:
     ) -> None:
         self._cursor, self._input, self._handoff, self._turn = cursor, merged, handoff, Turn()
         self.free_until = 0
-        """The index up to which the last successful `wait` holds."""
+        """The reader's permit: the index up to which it may read its batch without asking."""
         self._rival: tuple[SubscriptionCursor, Partition, int] | None = None
         self._rotates = (
             len(merged.cursors) > 1
@@ -322,14 +343,45 @@ class MergeReader:
 
     def find_stop(self, batch: InFlightBatch, start: int, stop: int) -> int:
         """Return the index, at most ``stop``, up to which the reader may go from ``start`` now."""
-        merged, cursor, run = self._input, self._cursor, batch.run
+        merged, cursor = self._input, self._cursor
         merged.resting.discard(cursor)
         merged.unsettle()
         merged.awaited = None
+        if cursor not in merged.cursors:
+            stop = self._find_trailing_stop(batch, start, stop)
+            self.free_until = min(start + 1, stop)
+        elif (stop := self._find_merged_stop(batch, start, stop)) > start:
+            self.permit(start + 1)
+        return stop
+
+    def permit(self, stop: int) -> None:
+        """Let this reader go up to the index ``stop``, and make its peers ask again."""
+        for group in self._input.groups:
+            if group.permitted is not None:
+                group.permitted.free_until = 0
+        self._input.group.permitted = self
+        self.free_until = stop
+
+    def try_deliver(self, records: Iterable[tuple[InFlightBatch, int]]) -> bool:
+        """Return whether ``take()`` may deliver a list now. If not, its reader will be woken.
+
+        The records had their turn when they were collected, but an older one may have begun since.
+        """
+        merged, cursor = self._input, self._cursor
+        if cursor not in merged.cursors:
+            return True
+        if merged.list_busy_peers() and not (
+            merged.partition.topic in cursor.gate.awaited_topics
+            or any(merged.get_times(batch.run)[index] == REQUEST_MS for batch, index in records)
+        ):
+            return False
+        self.permit(0)
+        return True
+
+    def _find_merged_stop(self, batch: InFlightBatch, start: int, stop: int) -> int:
+        merged, cursor, run = self._input, self._cursor, batch.run
         if run.topic in cursor.gate.awaited_topics:
             return stop
-        if cursor not in merged.cursors:
-            return stop if cursor.gate.closed else self._find_trailing_stop(batch, start, stop)
         if len(merged.cursors) > 1:
             first = cursor if (found := merged.find_next()) is None else found[0]
             is_busy = cursor.turns is not None and cursor.turns.is_busy(batch.number)
@@ -339,10 +391,14 @@ class MergeReader:
             stop = start + 1
         elif merged.is_overtaking:
             stop = start + 1  # Any record may write the awaited entry.
-        # A commit needs only records that have had their turn with another agent.
-        return stop if cursor.gate.closed else merged.find_stop(run, start, stop)
+        if cursor.gate.closed:  # It needs only records that have had their turn with another agent.
+            return merged.find_drain_stop(run, start, stop)
+        return merged.find_stop(run, start, stop)
 
     def _find_trailing_stop(self, batch: InFlightBatch, start: int, stop: int) -> int:
+        gate = self._cursor.gate
+        if gate.closed or batch.run.topic in gate.awaited_topics:
+            return stop
         for each in self._input.cursors:
             if each.collected:
                 self._input.end_list(each)
@@ -357,12 +413,13 @@ class MergeReader:
         After the wait, the cursor may have another batch.
         """
         handoff = self._handoff
-        # Fast path: the only other input has a parked reader at its next record.
+        # Fast path: the only other input has a parked reader, which has no permit.
         if self._rival is not None:
             rival, partition, precedence = self._rival
             theirs = rival.batch
             if (
                 rival in handoff.parked
+                and not rival.in_progress
                 and theirs is not None
                 and theirs.partition == partition
                 and (their_ms := theirs.run.merge_times)
@@ -394,6 +451,8 @@ class MergeReader:
         if not (is_plain and merged.is_in_time_order and (indexes := list_indexes(cursors, batch))):
             return None
         merged.resting.discard(cursor)
+        if len(merged.groups) > 1:  # In its own group, the search for the limit does it.
+            merged.unsettle()
         start = min(indexes)
         # A callback can become due between the turns of two agents.
         if self._has_selections and not gate.hooks.has_punctuator():
@@ -413,7 +472,7 @@ class MergeReader:
         is_next = cursor is self._cursor or (handoff.successor is None and cursor in handoff.parked)
         reader = self if cursor is self._cursor else cursor.merge
         if is_next and cursor.batch is batch and reader is not None:
-            reader.free_until = index + 1
+            reader.permit(index + 1)
             self._input.resting.discard(cursor)
         return _NoWait() if cursor is self._cursor else self._pass_turn(cursor, batch)
 

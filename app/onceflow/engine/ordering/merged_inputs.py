@@ -108,7 +108,7 @@ class MergedInputs:
         for merged in filter(None, self._inputs.values()):
             merged.wake_readers()
         for group in self._groups:
-            group.heads.close()  # Readers keep their merges until they leave their batches.
+            group.heads.close()  # Concurrent readers may keep their merges for their batches.
         self._groups.clear()
         self._inputs.clear()
         self._readers.clear()
@@ -121,6 +121,8 @@ class MergedInputs:
         self._peers = plan.graph.peers
         self._followed = self._graph.followed_topics
         self._intake.gate.has_merges = bool(self._merges)
+        for cursor in self._intake.gate.cursors if self._merges else ():
+            cursor.set_batch_aside()  # Its permit knows nothing of the new readers.
 
     def find_reader(self, cursor: SubscriptionCursor, partition: Partition) -> MergeReader | None:
         """Return a subscription's place in the merge of a partition, if that is merged."""
