@@ -25,6 +25,9 @@ if TYPE_CHECKING:
 
 _encode_bounds: Final = lru_cache(WINDOW_CODES_MAX)(encode_window_bounds)
 
+_REFERENCE_BYTES: Final = 8
+"""The memory that a pane needs for each of a key's entries."""
+
 
 def get_pane_cells(
     part: TablePartition,
@@ -43,6 +46,8 @@ def get_pane_cells(
         if cells is None:
             return _find_each(part, key, windows)
         pane[index] = cells
+        part.cells_per_key = len(cells) or 1
+        part.row_bytes += _REFERENCE_BYTES * len(cells)
     return cells
 
 

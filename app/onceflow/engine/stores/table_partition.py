@@ -130,6 +130,7 @@ class TablePartition(ScannedPartition):
         changed_bytes: the approximate size of the uncommitted keys and encoded values.
         cells: the cache entries, by the key that the agent used. It has only keys with the
             entry's own encoding and type hint, and at most one of several equal missing keys.
+        cells_per_key: the number of overlapping windows that a write updates.
         panes: the cache entries of recent windows, by time slice and key. `WindowSet` uses
             them.
         by_store_key: maps store keys to cache entries. Each store key has one entry, so that
@@ -205,6 +206,7 @@ class TablePartition(ScannedPartition):
     __slots__ = (
         "by_store_key",
         "cells",
+        "cells_per_key",
         "changed_bytes",
         "changed_entries",
         "closed",
@@ -244,6 +246,7 @@ class TablePartition(ScannedPartition):
         self.number = number
         self.store = store
         self.cells: dict[Any, TableCacheEntry] = {}
+        self.cells_per_key = 1
         self.panes: dict[int, dict[Any, list[TableCacheEntry]]] = {}
         self.by_store_key: dict[bytes, TableCacheEntry] = {}
         self.prefetched: dict[bytes, dict[bytes, bytes | None]] = {}
@@ -821,7 +824,7 @@ class TablePartition(ScannedPartition):
         self.changed_bytes = 0
         self.settled_time = self.stream_time
         self.expiry.on_commit()
-        if len(self.by_store_key) > CACHED_CELLS_MAX or self.expired.keys:
+        if len(self.by_store_key) > CACHED_CELLS_MAX * self.cells_per_key or self.expired.keys:
             self.clear_cache_entries()
         if self.expired.keys or self.expired.stop:
             self.expired.clear()
@@ -881,9 +884,8 @@ class TablePartition(ScannedPartition):
         that watermark, for example after the grace period was extended. The result is then just
         high enough to keep the window closed.
         """
-        return (
-            watermark_ms if self.closed is None else self.closed.lateness_watermark_ms(watermark_ms)
-        )
+        closed = self.closed
+        return watermark_ms if closed is None else closed.lateness_watermark_ms(watermark_ms)
 
     @property
     def close_grace_ms(self) -> int:
@@ -929,9 +931,8 @@ class TablePartition(ScannedPartition):
         # A backward search that finds nothing would step over every deleted window.
         if first is None or first > limit or (last := self.store.last_key(name, limit)) is None:
             return None
-        return DueTimeRange(
-            *(self.grace.due_ms(decode_window_start_s(key)) for key in (first, last))
-        )
+        starts_s = map(decode_window_start_s, (first, last))
+        return DueTimeRange(*map(self.grace.due_ms, starts_s))
 
     # -- reads --
 

@@ -15,6 +15,7 @@ from onceflow.decisions.event_time.timer_firing_order import FiringQueue
 from onceflow.engine.event_time import window_and_timer_callbacks, window_cells
 from onceflow.engine.event_time.windowed_table import WindowedCodec
 from onceflow.engine.punctuation import window_closing
+from onceflow.engine.stores import table_partition
 from onceflow.engine.stores.key_placement import KeyPlacement
 from onceflow.engine.tables.table import Table
 from onceflow.kafka.partitioner import partition_for
@@ -88,6 +89,25 @@ async def test_a_key_is_checked_encoded_and_read_once_for_all_windows(
             work[windows] = {**counts}
             assert [*driver.table("counts").values()] == [2] * windows
     assert work[30] == work[3]
+
+
+async def test_the_cache_has_room_for_as_many_keys_with_any_number_of_windows(
+    tmp_path, monkeypatch
+):
+    monkeypatch.setattr(table_partition, "CACHED_CELLS_MAX", 2)
+    counts = count_calls(monkeypatch, (WindowedCodec, "store_key"))
+    for windows in (3, 30):
+        app, table = declare(None, windows, partitions=1)
+        async with TopologyDriver(app, tmp_path / str(windows)) as driver:
+            for keys in ("ab", "ab"):
+                counts.clear()
+                for key in keys:
+                    await driver.feed("orders", 1, key=key, timestamp=START_S)
+                await driver.settle()
+            assert not counts
+            await driver.feed("orders", 1, key="c", timestamp=START_S)
+            await driver.settle()
+            assert not table.parts[0].by_store_key
 
 
 async def test_keys_and_windows_are_decoded_and_ordered_once_each(tmp_path, monkeypatch):
