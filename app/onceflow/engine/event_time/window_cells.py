@@ -81,6 +81,9 @@ def _find_own_cells(
         return None
     store_keys, cached = [head + inner for head in heads], part.by_store_key
     owner = key.__class__ if key.__class__ in (str, int) else get_key_classes(key)
+    for head in part.prefetched.keys() & heads:  # These were the newest for earlier records.
+        if head + inner in part.prefetched[head]:
+            part.cell_to_write((key, windows[heads.index(head)]))
     missing = [each for each in store_keys if each not in cached]
     for store_key, row in zip(missing, _read_rows(part, missing), strict=True):
         if row is None:
