@@ -162,6 +162,8 @@ class AgentCalls:
         return instance
 
     def return_instance(self, instance: AgentInstance) -> None:
+        if instance.task.cancelling() and not instance.has_ended:
+            instance.cancel()  # A cancellation that the body has caught could hit the next record.
         if instance.has_ended:
             self._free_indexes.append(instance.index)
         else:

@@ -113,7 +113,6 @@ class _DetachedPartition:
 
     def _buffer(self, cell: _Cell, row: bytes | None) -> None:
         name, store_key = cell.entry_id
-        if len(store_key) + len(row or b"") > self.part.size_limit.safe_bytes:
-            self.part.check_entry_size(store_key, row)
+        self.part.check_entry_size(store_key, row)
         writes = self.event.get_effects(f"{TABLE_WRITE} {name}").writes
         writes[cell.entry_id] = TableEntry(self.table, cell.key, row)

@@ -690,7 +690,7 @@ class TablePartition(ScannedPartition):
     def check_entry_size(self, store_key: bytes, row: bytes | None) -> None:
         """Raise `RecordTooLarge` if Kafka would reject the changelog record of an entry.
 
-        Callers skip this check for entries of at most ``size_limit.safe_bytes``.
+        Most callers skip this check for entries of at most ``size_limit.safe_bytes``.
         """
         if excess := self.size_limit.describe_excess(self.codec.changelog_key(store_key), row):
             subject = f"Table {self.codec.name}: the entry"

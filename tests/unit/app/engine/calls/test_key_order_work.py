@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import cProfile
 from collections import Counter
+from contextlib import suppress
+from functools import partial
 
 import pytest
 
@@ -72,3 +74,57 @@ async def test_records_that_finish_during_a_commit_do_not_scan_each_other(tmp_pa
         await driver.settle()
         assert sum(driver.table("counts").values()) == records
     assert count_calls(profile)["EffectApplier._is_early"] <= records
+
+
+async def test_a_small_write_that_makes_a_join_result_too_large_fails_its_record(tmp_path):
+    app = onceflow.App("shop", topic_partitions=1, retry_backoff_ms=1)
+    topic = partial(app.topic, key_type=str, value_serializer="json")
+    left = app.Table("left")
+    right = app.Table("right").follow(topic("right"))
+    joined = []
+
+    @app.agent(topic("sizes"), concurrency=4, in_order="key")
+    async def write(stream):
+        async for key, size in stream.items():
+            left[key] = "x" * size
+
+    @app.agent(left.join(right, name="pairs"))
+    async def read(stream):
+        async for event in stream.events():
+            joined.append(event.key)
+
+    async with TopologyDriver(app, tmp_path, size_limits="enforce") as driver:
+        await driver.feed_many("right", [("a", "y" * 700_000), ("b", "y")])
+        await driver.settle()
+        await driver.feed_many("sizes", [("a", 400_000), ("b", 1)])
+        await driver.settle()
+        assert [*driver.table("left")] == joined == ["b"]
+        assert [each.value for each in driver.outputs("shop-dead-letter")] == [b"400000"]
+
+
+async def test_a_cancellation_that_one_record_has_caught_does_not_hit_the_next(tmp_path):
+    app = onceflow.App("shop", topic_partitions=1, on_error="dead_letter")
+    out = app.topic("out", value_type=int)
+
+    async def fail():
+        raise OSError
+
+    @app.agent(app.topic("in", key_type=str, value_type=int), concurrency=4, in_order="key")
+    async def call(stream):
+        async for number in stream:
+            if number == 1:
+                asyncio.get_running_loop().call_soon(asyncio.current_task().cancel)
+                with suppress(asyncio.CancelledError):
+                    await asyncio.sleep(60)
+            else:
+                with suppress(OSError):
+                    async with asyncio.TaskGroup() as group:
+                        group.create_task(fail())
+                await asyncio.sleep(0)
+            await out.send(value=number)
+
+    async with TopologyDriver(app, tmp_path) as driver:
+        for number in (1, 2):
+            await driver.feed("in", number, key=str(number))
+            await driver.settle()
+        assert [each.value for each in driver.outputs("out")] == [b"1", b"2"]
