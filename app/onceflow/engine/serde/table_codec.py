@@ -21,7 +21,7 @@ from onceflow.engine.context.worker_context import get_context
 from onceflow.engine.serde.key_codecs import build_key_decoder
 from onceflow.engine.serde.value_codec import ValueCodec
 from onceflow.errors import SerializationError
-from onceflow.serialization.json_parsing import encode_simple_json, parse_strict_json
+from onceflow.serialization.json_parsing import encode_simple_json, parse_strict_json, read_json
 from onceflow.serialization.libraries.type_annotations import get_union_alternatives
 from onceflow.serialization.models.model_decoding import has_fields
 from onceflow.serialization.models.type_inspection import is_named_tuple
@@ -154,7 +154,7 @@ class UnwindowedTableCodec:
             )
         self._has_bytes = True
         try:
-            parse_strict_json(key)
+            _parse_key(key)
         except ValueError:
             return b""
         except RecursionError:
@@ -200,7 +200,7 @@ class UnwindowedTableCodec:
         if hint == _BYTES:
             return store_key
         try:
-            key = parse_strict_json(store_key)
+            key = _parse_key(store_key)
         except ValueError:
             return store_key
         if self._has_bytes and hint is None and isinstance(key, int | float):
@@ -263,6 +263,11 @@ def _find_string_or_other_fields(kind: Any) -> list[str]:
         if Any in kinds or object in kinds or (str in kinds and len(kinds) > 1):
             found.append(name)
     return found
+
+
+def _parse_key(text: bytes) -> Any:
+    """Parse a store key. Tuples may contain infinity, and strings half of a surrogate pair."""
+    return read_json(text) if text.startswith((b"[", b'"')) else parse_strict_json(text)
 
 
 def _to_hashable(key: Any) -> Any:

@@ -27,7 +27,10 @@ def prefix_encodings(prefix: KeyPrefix) -> tuple[bytes, ...]:
         whole = encode_key_json(prefix)
         return (whole[:-1] + b",", whole) if prefix else (b"[",)
     raw = _to_bytes(prefix)
-    forms = {raw, encode_plain_json(_to_text(prefix))[:-1]}
+    text = encode_plain_json(_to_text(prefix))[:-1]
+    forms = {raw, text}
+    if text.startswith(b'"b'):  # Timers and versions escape a string that looks like that notation.
+        forms.add(b'"\\u0062' + text[2:])
     # Python chooses the quotes of the notation by the rest of the key.
     for quote in (b'"',) if b'"' in raw else (b'"', b"'"):
         forms.add(orjson.dumps(str(raw + quote)[:-2])[:-1])
@@ -56,7 +59,12 @@ def is_false_match(key: object, prefix: KeyPrefix) -> bool:
 
 
 def _to_bytes(prefix: str | bytes) -> bytes:
-    return prefix.encode(errors="surrogateescape") if isinstance(prefix, str) else prefix
+    if isinstance(prefix, bytes):
+        return prefix
+    try:
+        return prefix.encode(errors="surrogateescape")
+    except UnicodeEncodeError:  # It has half of a surrogate pair.
+        return prefix.encode(errors="surrogatepass")
 
 
 def _to_text(prefix: str | bytes) -> str:

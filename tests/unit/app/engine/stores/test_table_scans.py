@@ -331,3 +331,28 @@ def test_a_prefix_that_cannot_be_searched_is_an_error():
         app.Table("numbers").keys(prefix=1)
     with pytest.raises(TypeError, match="ordered by time"):
         app.Table("windows").tumbling(60).table.keys(prefix="a")
+
+
+@pytest.mark.parametrize(
+    ("kind", "key", "prefix"),
+    [
+        ("Table", ("ann", float("inf")), ("ann",)),
+        ("Table", "ann:\ud83d", "ann:"),
+        ("Table", "\ud83d:ann", "\ud83d:"),
+        ("Table", b'["ann",Infinity]', b'["ann"'),
+        ("Timers", "b'ann:x", "b'ann:"),
+        ("Timers", "b'ann:x", "b"),
+    ],
+    ids=ascii,
+)
+async def test_a_scan_finds_keys_with_unusual_encodings(tmp_path, kind, key, prefix):
+    app = create_app()
+    table = getattr(app, kind)("t", **({"on_due": print} if kind == "Timers" else {}))
+
+    def step(_key, is_write):
+        if is_write:
+            WRITES[kind](table, key)
+        return table.keys(prefix=prefix)
+
+    seen = await run(app, tmp_path, [("a", True, 0), ("a", False, 1)], step, commits=[0])
+    assert seen == [[key], [key]]
