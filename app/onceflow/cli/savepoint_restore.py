@@ -109,7 +109,7 @@ class RestoreCliOptions:
     ] = False
     accept: Annotated[
         list[str] | None,
-        accept_option(*REWIND_HARMS, HarmName.STALE_STATE),
+        accept_option(*REWIND_HARMS, HarmName.STALE_STATE, HarmName.UNDELIVERED_ROWS),
     ] = None
     endpoints: Endpoints = None
     timeout_s: TimeoutOption = 30.0

@@ -155,7 +155,12 @@ class ImportCliOptions:
     ] = None
     accept: Annotated[
         list[str] | None,
-        accept_option(HarmName.SKIPPED_INPUT, HarmName.INEXACT_START, HarmName.UNFILLED_TABLES),
+        accept_option(
+            HarmName.SKIPPED_INPUT,
+            HarmName.INEXACT_START,
+            HarmName.UNFILLED_TABLES,
+            HarmName.UNDELIVERED_ROWS,
+        ),
     ] = None
     endpoints: Endpoints = None
     timeout_s: TimeoutOption = 30.0

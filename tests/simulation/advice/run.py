@@ -12,6 +12,7 @@ from simulation.advice import (  # noqa: F401
     harms,
     imports,
     keys,
+    losses,
     markers,
     offsets,
     plans,

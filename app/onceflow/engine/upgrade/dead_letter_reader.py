@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Container, Iterable, Mapping
 from contextlib import closing
 from functools import partial
 from itertools import chain
@@ -21,7 +21,7 @@ from onceflow.engine.context.worker_context import (
     offset_backup_topic_name,
 )
 from onceflow.engine.failures.dead_letter_receipts import receipt_topic_name
-from onceflow.engine.failures.dead_letter_tally import DeadLetterTally
+from onceflow.engine.failures.dead_letter_tally import DeadLetterTally, Place
 from onceflow.engine.failures.dead_letters import iter_agent_dead_letters
 from onceflow.engine.metadata import kinds
 from onceflow.engine.metadata.cross_version_dead_letters import (
@@ -186,11 +186,15 @@ class DeadLetterReader:
 
 
 async def count_waiting_dead_letters(
-    clients: KafkaClients, version: str, metadata: MetadataRecords
+    clients: KafkaClients,
+    version: str,
+    metadata: MetadataRecords,
+    among: Container[Place] | None = None,
 ) -> Counter[str]:
     """Count, by input topic, the dead letters of a version's agents that still need a replay.
 
-    These failed while it was active, and are neither replayed, discarded nor obsolete.
+    These failed while it was active, and are neither replayed, discarded nor obsolete. ``among``
+    restricts the count to some places in the queue.
     """
     admin = clients.admin
     name = dead_letter_topic_name(version)
@@ -205,7 +209,8 @@ async def count_waiting_dead_letters(
         await asyncio.to_thread(_read_to_end, clients, receipts, tally.add_receipts)
     add = partial(tally.add_dead_letters, obsolete=ObsoleteDeadLetters(metadata))
     await asyncio.to_thread(_read_to_end, clients, starts, add)
-    return Counter(e.topic for e in tally.waiting.values() if e.topic and not e.is_shadow)
+    letters = (e for place, e in tally.waiting.items() if among is None or place in among)
+    return Counter(e.topic for e in letters if e.topic and not e.is_shadow)
 
 
 class ShadowSkippedRecordTracker:

@@ -41,6 +41,7 @@ from onceflow.engine.metadata.upgrade_records import (
     iter_emptied_table_records,
     iter_stored_tables_records,
 )
+from onceflow.engine.metadata.values import DeadLetterLocation
 from onceflow.engine.runtime.topology_description import EdgeKind, find_reachable_nodes
 from onceflow.errors import ConfigError, DataAtRisk
 from onceflow.ids import BACKLOG_OFFSET_MAX, Partition
@@ -135,6 +136,8 @@ class ResetPlan(LockoutPlan):
         again: The topics and sinks that will receive the same results a second time.
         obsolete_letters: The number of dead-letter records that can no longer be replayed from the
             DLQ, because the reset reprocesses the original records.
+        untraced_letters: Those of them that failed in an internal topic, so that it is unknown
+            whether their input is among the reprocessed records.
         applied_twice: The topics whose offsets move back although the tables are kept.
         uncertain: The offsets that kept tables may include, although the offset backup does not.
         skipped: The offsets that are passed although the tables are kept, and no option says so.
@@ -148,6 +151,7 @@ class ResetPlan(LockoutPlan):
     is_unfinished: bool
     again: DuplicatedOutputs
     obsolete_letters: int = 0
+    untraced_letters: Sequence[DeadLetterLocation] = ()
     applied_twice: Sequence[str] = ()
     uncertain: Mapping[Partition, range] = field(default_factory=dict[Partition, range])
     skipped: Mapping[Partition, range] = field(default_factory=dict[Partition, range])

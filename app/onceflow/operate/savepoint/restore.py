@@ -63,6 +63,7 @@ from onceflow.operate.savepoint.restore_metadata import (
 from onceflow.operate.savepoint.restore_offsets import StartOffsetChooser
 from onceflow.operate.savepoint.restore_output import find_repeated_output, iter_output_warnings
 from onceflow.operate.savepoint.restore_plan import (
+    OffsetSource,
     RestorePlan,
     RestoreRequest,
     check_restore_allowed,
@@ -77,6 +78,7 @@ from onceflow.operate.stopped_app.inspection import read_app_state
 from onceflow.operate.stopped_app.lockout import GuardedWriter, lock_out_workers
 from onceflow.operate.stopped_app.missing_topics import create_missing_topics
 from onceflow.operate.stopped_app.state import OffsetBounds, StoppedAppState
+from onceflow.operate.undelivered_rows import find_undelivered_rows
 from onceflow.operate.upgrade_version_history import AppVersionFamily, read_version_family
 
 
@@ -112,9 +114,17 @@ async def plan_restore(
     await find_repeated_output(runtime, plan)
     plan.harms += await asyncio.to_thread(list, iter_restore_harms(runtime, plan))
     plan.harms += await find_stale_tables(runtime, plan)
+    plan.harms += await find_undelivered_rows(runtime, plan.state, _find_first_rows(plan))
     plan.warnings += list_accepted_harms(plan.harms, request.accepted)
     plan.warnings += [*_iter_state_warnings(runtime, plan), *_iter_effect_warnings(runtime, plan)]
     return plan
+
+
+def _find_first_rows(plan: RestorePlan) -> dict[Partition, int]:
+    """Return the offsets from which rows are written again. Internal topics repeat from the cut."""
+    starts = {partition: after for partition, _, after in plan.reset.moves}
+    skipped = {p: at for p, at in plan.inputs.items() if at.source is OffsetSource.END}
+    return starts | {p: at.saved.offset or 0 for p, at in skipped.items()}
 
 
 async def _collect_state(

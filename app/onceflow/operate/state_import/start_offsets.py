@@ -29,6 +29,7 @@ from onceflow.operate.state_import.position_checks import find_busy_at, find_new
 from onceflow.operate.stopped_app.guards import IMPORT_GUARD, strip_offset_guard
 from onceflow.operate.stopped_app.lockout_plan import TableResetMode
 from onceflow.operate.stopped_app.state import StoppedAppState
+from onceflow.operate.undelivered_rows import find_undelivered_rows
 
 
 @dataclass(frozen=True, slots=True)
@@ -139,7 +140,8 @@ class StartPlanner:
                 "from the same point before you start the workers."
             )
             harms.append(Harm(HarmName.UNFILLED_TABLES, text))
-        return harms
+        offsets = {partition: after for partition, _, after in plan.moves}
+        return harms + await find_undelivered_rows(self._runtime, self._state, offsets)
 
     def _is_internal(self, topic: str) -> bool:
         return topic in self._state.between or topic.endswith(REPARTITION_SUFFIX)

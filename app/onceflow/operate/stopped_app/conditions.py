@@ -69,7 +69,8 @@ class StoppedApp:
     @property
     def unreleased_owners(self) -> list[Incarnation]:
         """The worker instances that did not release their partitions, and so may still write."""
-        return sorted({each.incarnation for each in self._iter_held_markers()})
+        markers, held = self._iter_unfinished_markers(), PartitionReleaseState.HELD
+        return sorted({each.incarnation for each in markers if each.released is held})
 
     def require(self, requirements: Requirements, report: PrintLine = lambda _: None) -> None:
         """Raise the error of the first condition that refuses the command, or report warnings."""
@@ -136,11 +137,14 @@ class StoppedApp:
                 "'onceflow txn resolve MODULE:APP TRANSACTION OUTCOME'"
             )
         elif self.in_doubt is None and (
-            sinks := sorted({name for e in self._iter_held_markers() for name in e.participants})
+            sinks := sorted(
+                {name for e in self._iter_unfinished_markers() for name in e.participants}
+            )
         ):
             yield (
-                f"a worker did not stop gracefully, so transactions of {', '.join(sinks)} may be "
-                "in doubt: start a worker, which resolves them, and stop it again"
+                "a worker did not stop gracefully or left during a commit, so transactions of "
+                f"{', '.join(sinks)} may be in doubt: start a worker, which resolves them, and "
+                "stop it again"
             )
 
     def _describe_unfinished_commands(self, finishes: Collection[str]) -> Iterator[str]:
@@ -149,8 +153,8 @@ class StoppedApp:
             if prefix not in finishes and any(each.startswith(prefix) for each in guards):
                 yield advice
 
-    def _iter_held_markers(self) -> Iterator[CommitMarker]:
+    def _iter_unfinished_markers(self) -> Iterator[CommitMarker]:
         for each in (*self.kept.values(), *self.committed.values()):
             marker = parse_marker_or_none(each.metadata)
-            if marker and marker.released is PartitionReleaseState.HELD:
+            if marker and marker.released is not PartitionReleaseState.RELEASED:
                 yield marker

@@ -11,7 +11,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import closing
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final, NamedTuple
@@ -37,7 +37,11 @@ from onceflow.engine.metadata.records import MetadataRecord
 from onceflow.engine.metadata.store import MetadataRecords
 from onceflow.engine.metadata.upgrade_records import find_manifest, find_role, find_standby_plan
 from onceflow.engine.metadata.values import DeadLetterLocation
-from onceflow.engine.runtime.topology_description import may_be_internal_topic
+from onceflow.engine.runtime.topology_description import (
+    TopologyEdge,
+    find_reachable_nodes,
+    may_be_internal_topic,
+)
 from onceflow.engine.upgrade.dead_letter_reader import DeadLetterReader
 from onceflow.environment import env
 from onceflow.ids import Partition, is_same_topic
@@ -236,7 +240,13 @@ async def add_version_effects_to_reset_plan(
         if each not in originals.without_copy
     ]
     blockers = [*plan.refusals, *await find_standby_copy_blockers(runtime)]
-    plan = replace(plan, obsolete_letters=len(obsolete))
+    starts = find_first_reads(plan, state)
+    untraced = [
+        each
+        for each in obsolete
+        if _is_from_internal_topic(each, state) and not _is_read_again(each, starts)
+    ]
+    plan = replace(plan, obsolete_letters=len(obsolete), untraced_letters=untraced)
     return replace(plan, notes=records, refusals=blockers), replayed
 
 
@@ -253,7 +263,7 @@ def _build_lineage_reset_records(
 
 
 def _find_reprocessed_failures(
-    failures: Iterable[DeadLetterLocation], plan: ResetPlan, state: StoppedAppState
+    failures: Collection[DeadLetterLocation], plan: ResetPlan, state: StoppedAppState
 ) -> list[DeadLetterLocation]:
     """Return the ``failures`` that a reset would process again.
 
@@ -261,19 +271,37 @@ def _find_reprocessed_failures(
     """
     starts = find_first_reads(plan, state)
     # A dead-letter record does not say which input produced an original in a repartition topic. Any
-    # rewind may therefore produce that original again.
-    is_rewound = any(at is None or state.is_rewind(p, at, to) for p, at, to in plan.moves)
+    # rewind upstream may therefore produce that original again.
+    rewound = {p.topic for p, at, to in plan.moves if at is None or state.is_rewind(p, at, to)}
+    topics = {each.source.topic for each in failures}
+    refilled = {each for each in topics if rewound and _may_be_fed_by(each, rewound, state)}
     return [
         each
         for each in failures
         if (
-            NO_OFFSET > each.offset >= starts.get(each.source, each.offset + 1)
+            _is_read_again(each, starts)
             # `find_originals` has found those with a fingerprint in the new topic.
             and (each.source not in state.made_again or each.original is not None)
             and not _stays_marked(each, plan, state)
         )
-        or (is_rewound and _is_from_internal_topic(each, state))
+        or (each.source.topic in refilled and _is_from_internal_topic(each, state))
     ]
+
+
+def _is_read_again(failure: DeadLetterLocation, starts: Mapping[Partition, int]) -> bool:
+    return NO_OFFSET > failure.offset >= starts.get(failure.source, failure.offset + 1)
+
+
+def _may_be_fed_by(topic: str, inputs: Collection[str], state: StoppedAppState) -> bool:
+    """Return False only if all that an internal topic gets is known to come from other inputs."""
+    if state.topology is None:
+        return True
+    edges = [TopologyEdge(each.end, each.start, each.kind) for each in state.topology.edges]
+    upstream = find_reachable_nodes([f"topic:{topic}"], edges)
+    sources = upstream - {each.start for each in edges}
+    external = {f"topic:{e.name}" for e in state.topology.topics if not e.is_own}
+    is_known = bool(sources) and sources <= external and not state.topology.notes
+    return not is_known or any(f"topic:{each}" in upstream for each in inputs)
 
 
 def _stays_marked(failure: DeadLetterLocation, plan: ResetPlan, state: StoppedAppState) -> bool:
