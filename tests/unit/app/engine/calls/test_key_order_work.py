@@ -81,7 +81,7 @@ async def test_a_small_write_that_makes_a_join_result_too_large_fails_its_record
     topic = partial(app.topic, key_type=str, value_serializer="json")
     left = app.Table("left")
     right = app.Table("right").follow(topic("right"))
-    joined = []
+    joined = {}
 
     @app.agent(topic("sizes"), concurrency=4, in_order="key")
     async def write(stream):
@@ -90,15 +90,15 @@ async def test_a_small_write_that_makes_a_join_result_too_large_fails_its_record
 
     @app.agent(left.join(right, name="pairs"))
     async def read(stream):
-        async for event in stream.events():
-            joined.append(event.key)
+        async for key, (text, _) in stream.items():
+            joined[key] = text
 
     async with TopologyDriver(app, tmp_path, size_limits="enforce") as driver:
         await driver.feed_many("right", [("a", "y" * 700_000), ("b", "y")])
         await driver.settle()
         await driver.feed_many("sizes", [("a", 400_000), ("b", 1)])
         await driver.settle()
-        assert [*driver.table("left")] == joined == ["b"]
+        assert driver.table("left") == joined == {"b": "x"}
         assert [each.value for each in driver.outputs("shop-dead-letter")] == [b"400000"]
 
 
