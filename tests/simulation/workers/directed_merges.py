@@ -1,14 +1,17 @@
-"""A merge with more topics, and more agents per topic, than generated plans have."""
+"""Merges with more topics, more agents per topic, or more live input than generated plans have."""
 
 from __future__ import annotations
 
 import asyncio
 import json
+import time
 from functools import partial
+from itertools import product
 from random import Random
 from typing import Any
 
 import onceflow
+from onceflow.simulation.scheduler import START_WALL_S
 from onceflow.simulation.simulation import Simulation
 from simulation.workers.model import APP_ID
 
@@ -16,6 +19,15 @@ TOPICS = [f"t{n}" for n in range(6)]
 KEYS = "a", "d"
 """A key of each of two partitions."""
 PATIENCE_S = 90
+_SHAPES = {
+    "bursts": (40, ["computing"]),
+    "pairs": (3, ["leading", "following"]),
+    "lists": (2, ["listing"]),
+}
+"""For each merge of `older_records_arrive_live`, the length of a burst, and the agents that get it.
+
+Each merge has only one more input, because a quiet third one would delay a record by a poll.
+"""
 
 type Agents = dict[str, tuple[list[str], set[int] | None]]
 """The topics of each agent, and the kinds of records that it selects."""
@@ -78,4 +90,75 @@ def many_topics_and_selections(simulation: Simulation) -> None:
             return
 
 
-MERGE_SCENARIOS = {each.__name__: each for each in (many_topics_and_selections,)}
+def _make_counting_app(rng: Random) -> Any:
+    """The agents of a merge number their records with one counter. One awaits meanwhile."""
+    app = onceflow.App(APP_ID, topic_partitions=1, commit_interval_ms=50)
+    for shape in _SHAPES:
+        _declare_counters(app, shape, rng)
+    return app
+
+
+def _declare_counters(app: Any, shape: str, rng: Random) -> None:
+    out = app.topic(f"{shape}-out", key_type=str)
+    counts = app.Table(f"{shape}-counts", default=int)
+
+    async def count(name, number):
+        before = counts["a"]
+        if name == "slow":
+            await asyncio.sleep(rng.choice([0.005, 0.06]))
+        counts["a"] = before + 1
+        await out.send(key="a", value=[name, number, before])
+
+    async def read(name, stream):
+        async for number in stream:
+            time.sleep(0.002)  # noqa: ASYNC251 - computing makes a reader yield between records
+            if name == "leading":
+                await asyncio.sleep(0.02)
+            await count(name, number)
+
+    async def read_lists(name, stream):
+        async for numbers in stream.take(5, within=0.2):
+            for number in numbers:
+                await count(name, number)
+
+    for name in [*_SHAPES[shape][1], "slow"]:
+        topic = f"{shape}-older" if name == "slow" else shape
+        agent = app.agent(app.topic(topic, key_type=str, value_type=int), name=f"{shape}-{name}")
+        agent(partial(read_lists if name == "listing" else read, name))
+
+
+def older_records_arrive_live(simulation: Simulation) -> None:
+    """No update is lost if an older record begins between two newer ones, and its agent awaits."""
+    kafka, rng = simulation.kafka, simulation.scheduler.get_random("program")
+    for shape, suffix in product(_SHAPES, ["", "-older", "-out"]):
+        kafka.create_topic(shape + suffix, 1)
+    simulation.add_worker(partial(_make_counting_app, rng)).start()
+    expected = {shape: [] for shape in _SHAPES}
+
+    def append(shape: str, names: list[str], suffix: str = "", age_ms: int = 0) -> None:
+        number = len(expected[shape])
+        now_ms = round((START_WALL_S + simulation.scheduler.now) * 1000)
+        kafka.append(shape + suffix, b"a", b"%d" % number, timestamp_ms=now_ms - age_ms)
+        expected[shape] += [[name, number] for name in names]
+
+    def is_done() -> bool:
+        return all(len(kafka.records(f"{e}-out")) >= len(expected[e]) for e in _SHAPES)
+
+    for shape, (burst, names) in [*_SHAPES.items()] * 4:
+        for _ in range(burst):
+            append(shape, names)
+        for _ in range(3):
+            simulation.sleep(rng.uniform(0.005, 0.04))
+            append(shape, ["slow"], "-older", age_ms=5000)
+        simulation.wait_until(is_done, PATIENCE_S)
+    for shape, records in expected.items():
+        found = [json.loads(each.value) for each in kafka.records(f"{shape}-out")]
+        if sorted(each[:2] for each in found) != sorted(records):
+            simulation.report_problem("merge: wrong results", f"{found} != {records}")
+        elif lost := [each for place, each in enumerate(found) if each[2] != place]:
+            simulation.report_problem("merge: lost update", f"{lost[0]} in {shape} is outdated")
+
+
+MERGE_SCENARIOS = {
+    each.__name__: each for each in (many_topics_and_selections, older_records_arrive_live)
+}
