@@ -52,6 +52,7 @@ from onceflow.engine.execution.record_event import (
     get_inherited_send_args,
     mark_agent_task,
 )
+from onceflow.engine.execution.request_waits import waiting_for_reply
 from onceflow.engine.execution.task_interruption_check import reraise_interruption
 from onceflow.engine.failures.fault_watching import watch_engine_faults
 from onceflow.engine.failures.service_errors import parse_transient
@@ -743,17 +744,18 @@ class Agent(KeyOrderMixin):
         await replies.add(promise.correlation_id, promise)
         if delivery != "exactly_once":
             headers = [*_to_header_pairs(headers), (DELIVERY_HEADER, delivery)]
-        # The reply follows the commit.
-        with runtime.sender.override_delivery_guarantee(delivery), defer_commit_wait():
-            await self._send_request(promise, key, value, partition, timestamp, headers)
-        try:
-            await self.app.maybe_start_client()
-            if record is None or not is_in_flight(runtime.gate, record):
-                return await promise
-            with runtime.gate.awaiting_reply(self._get_strtopic(self.channel)):
-                return await promise
-        finally:
-            replies.discard_promise(promise.correlation_id)
+        async with waiting_for_reply(runtime.gate, record):
+            # The reply follows the commit.
+            with runtime.sender.override_delivery_guarantee(delivery), defer_commit_wait():
+                await self._send_request(promise, key, value, partition, timestamp, headers)
+            try:
+                await self.app.maybe_start_client()
+                if record is None or not is_in_flight(runtime.gate, record):
+                    return await promise
+                with runtime.gate.awaiting_reply(self._get_strtopic(self.channel)):
+                    return await promise
+            finally:
+                replies.discard_promise(promise.correlation_id)
 
     async def ask_nowait(
         self,

@@ -60,6 +60,7 @@ class _Subscription:
 
     Fields:
         can_overlap: Whether a record can begin while an earlier one is unfinished.
+        has_passed: Whether one of its records has begun during another record of its merge.
         tasks: The asyncio tasks that read it.
         tables, sinks: The tables that it has used, and the upsert sinks that it has written.
         accessed: The names of those, except one whose first access is about to happen.
@@ -69,6 +70,7 @@ class _Subscription:
     topics: tuple[str, ...]
     turns: SubscriptionTurns
     can_overlap: bool = False
+    has_passed: bool = False
     tasks: list[asyncio.Task[Any]] = field(default_factory=list[Any])
     tables: dict[str, SharedState] = field(default_factory=dict[str, Any])
     sinks: dict[str, SharedState] = field(default_factory=dict[str, Any])
@@ -134,6 +136,13 @@ class TurnPlanner:
         if self._try_add_user(own, name) and own.tables[name].conflicts.is_exclusive:
             self._repeat(f"A record has used table {name} without waiting for its turn.")
 
+    def on_record_passed(self, cursor: SubscriptionCursor) -> None:
+        """Check the tables of a subscription, because its merge no longer keeps records apart."""
+        own = self._subscriptions.get(cursor)
+        if own is not None and not own.has_passed:
+            own.has_passed = True
+            self._plan()
+
     def _on_sink_used(self, cursor: SubscriptionCursor, sink: SharedState) -> None:
         own = self._subscriptions.get(cursor)
         if own is not None and sink.name not in own.sinks:
@@ -192,7 +201,7 @@ class TurnPlanner:
                 one.rivals[other] = max(contention.scope, one.rivals.get(other, TurnScope.KEY))
 
     def _can_overlap(self, users: Collection[_Subscription]) -> bool:
-        if any(each.can_overlap for each in users):
+        if any(each.can_overlap or each.has_passed for each in users):
             return True
         # An agent with isolated_partitions has one subscription per partition.
         if len({(each.cursor.owner, each.topics) for each in users}) == 1 and all(

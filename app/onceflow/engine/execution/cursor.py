@@ -150,6 +150,7 @@ class SubscriptionCursor:
         merge: the merge in which the current or last batch takes part, if any.
         unfinished_merges: the merges that were left while another task of the agent still had a
             record in progress. Their readers are woken again when no record is in progress.
+        requests: how many calls of ``ask()`` its records are waiting in; see `request_waits`.
         selection: the topic's ``select=``, if it has one.
         turns: set if the records may have to wait for others; see `record_turns`.
     """
@@ -180,6 +181,7 @@ class SubscriptionCursor:
     has_delayed_commit: bool = False
     merge: MergeParticipant | None = None
     unfinished_merges: dict[MergeParticipant, None] = field(default_factory=dict[Any, None])
+    requests: int = 0
     decode_key: Callable[[RecordRun, int], Any] = lambda run, index: run.keys[index]
     selection: RecordSelection | None = None
     turns: SubscriptionTurns | None = None

@@ -33,6 +33,7 @@ class GateHooks:
         check_oversized: A record has ended while a table entry is too large for Kafka.
         on_first_access: A record is the first of its subscription to use a table or topic.
         on_table_used: The same for a table, once its edge is in the dataflow graph.
+        on_record_passed: For a request, a subscription of a merge passes a record in flight.
         on_partition_access: A record uses state, or names a partition, so that its result may
             depend on the partition count.
     """
@@ -48,6 +49,7 @@ class GateHooks:
     check_oversized: Callable[[], None]
     on_first_access: Callable[[Any, Access, str], None]
     on_table_used: Callable[[Any, str], None]
+    on_record_passed: Callable[[Any], None]
     on_partition_access: Callable[[Any, Access, str], None]
 
 
@@ -67,6 +69,7 @@ NO_HOOKS: Final = GateHooks(
     check_oversized=_ignore,
     on_first_access=_ignore,
     on_table_used=_ignore,
+    on_record_passed=_ignore,
     on_partition_access=_ignore,
 )
 """The hooks of a gate whose records belong to no transaction, such as the replies of ``ask``."""

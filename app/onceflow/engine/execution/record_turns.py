@@ -52,6 +52,7 @@ class WaitingCursor(Protocol):
 
     gate: Any
     waiters: Any
+    requests: int
 
 
 @dataclass(slots=True, eq=False)
@@ -132,6 +133,14 @@ class SubscriptionTurns:
     def is_busy(self, number: int) -> bool:
         """Return whether this subscription holds a turn in a task."""
         return number in self._held
+
+    def is_overlapped(self, number: int) -> bool:
+        """Return whether a rival for a whole task holds a turn in it, and waits for no reply."""
+        return any(
+            scope is TurnScope.TASK and rival.is_busy(number) and not rival.cursor.requests
+            for rival, scope in self.rivals.items()
+            if rival is not self
+        )
 
     def is_waiting(self, partition: Partition) -> bool:
         """Return whether the next records of a partition wait for their turn."""

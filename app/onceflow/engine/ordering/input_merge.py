@@ -12,6 +12,9 @@ Two rules keep records from overlapping, even if an older one arrives while a ne
   times do not decide: when a reader catches up for a commit, and when ``take()`` delivers a list.
 - A permit ends those of all peers. So one that has lasted through an ``await`` is still safe.
 
+A request of ``ask()`` is exempt from the first rule, and so are the records ahead of it while its
+sender waits. If they pass any other record than a sender, tables are checked for conflicts instead.
+
 Several merged agents on one partition get each record in the order of their declaration. Any other
 reader of the partition *trails* them. If it were ahead, a commit would force them to catch up.
 
@@ -341,6 +344,16 @@ class MergeReader:
     def is_overtaking(self) -> bool:
         return self._input.is_overtaking
 
+    @property
+    def is_overlapped(self) -> bool:
+        """Whether another reader of the merge is working on a record, and waits for no reply."""
+        return self._cursor in self._input.cursors and any(
+            each.in_progress and not each.requests and _may_be_processing(each, peer.partition)
+            for peer in self._input.group.inputs.values()
+            for each in peer.cursors
+            if each is not self._cursor
+        )
+
     def find_stop(self, batch: InFlightBatch, start: int, stop: int) -> int:
         """Return the index, at most ``stop``, up to which the reader may go from ``start`` now."""
         merged, cursor = self._input, self._cursor
@@ -351,18 +364,22 @@ class MergeReader:
             stop = self._find_trailing_stop(batch, start, stop)
             self.free_until = min(start + 1, stop)
         elif (stop := self._find_merged_stop(batch, start, stop)) > start:
-            self.permit(start + 1)
+            self.permit(batch, start)
         return stop
 
-    def permit(self, stop: int) -> None:
-        """Let this reader go up to the index ``stop``, and make its peers ask again."""
-        for group in self._input.groups:
+    def permit(self, batch: InFlightBatch, index: int) -> None:
+        """Let this reader begin a record, and make its peers ask again."""
+        merged, gate, times_ms = self._input, self._cursor.gate, batch.run.merge_times
+        for group in merged.groups:
             if group.permitted is not None:
                 group.permitted.free_until = 0
-        self._input.group.permitted = self
-        self.free_until = stop
+        merged.group.permitted = self
+        self.free_until = index + 1
+        is_exempt = gate.awaited_topics or (times_ms and times_ms[index] == REQUEST_MS)
+        if is_exempt and self.is_overlapped:
+            gate.hooks.on_record_passed(self._cursor)
 
-    def try_deliver(self, records: Iterable[tuple[InFlightBatch, int]]) -> bool:
+    def try_deliver(self, records: Sequence[tuple[InFlightBatch, int]]) -> bool:
         """Return whether ``take()`` may deliver a list now. If not, its reader will be woken.
 
         The records had their turn when they were collected, but an older one may have begun since.
@@ -370,12 +387,12 @@ class MergeReader:
         merged, cursor = self._input, self._cursor
         if cursor not in merged.cursors:
             return True
-        if merged.list_busy_peers() and not (
-            merged.partition.topic in cursor.gate.awaited_topics
-            or any(merged.get_times(batch.run)[index] == REQUEST_MS for batch, index in records)
-        ):
-            return False
-        self.permit(0)
+        first = records[0]
+        if merged.list_busy_peers() and merged.partition.topic not in cursor.gate.awaited_topics:
+            requests = (e for e in records if merged.get_times(e[0].run)[e[1]] == REQUEST_MS)
+            if (first := next(requests, None)) is None:
+                return False
+        self.permit(*first)
         return True
 
     def _find_merged_stop(self, batch: InFlightBatch, start: int, stop: int) -> int:
@@ -472,7 +489,7 @@ class MergeReader:
         is_next = cursor is self._cursor or (handoff.successor is None and cursor in handoff.parked)
         reader = self if cursor is self._cursor else cursor.merge
         if is_next and cursor.batch is batch and reader is not None:
-            reader.permit(index + 1)
+            reader.permit(batch, index)
             self._input.resting.discard(cursor)
         return _NoWait() if cursor is self._cursor else self._pass_turn(cursor, batch)
 

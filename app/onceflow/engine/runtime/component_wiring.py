@@ -133,8 +133,7 @@ class EngineComponents:
             exit_with_error=self._exit_with_error,
         )
         self.produced: set[str] = set()
-        # The driver is created at worker startup; the callbacks that use it run only later.
-        self.epochs: EpochDriver
+        self.epochs: EpochDriver  # created at worker startup, before its callbacks below can run
         self._create_clients(bootstrap_servers, replication_factor)
         self._create_processing_components()
         set_ups = SetUpInspector(app)
@@ -581,6 +580,7 @@ class EngineComponents:
             check_oversized=self.failures.check_oversized_entries,
             on_first_access=self.edge_guard.on_first_access,
             on_table_used=self.turns.on_table_used,
+            on_record_passed=self.turns.on_record_passed,
             on_partition_access=self.growth.on_partition_access,
         )
         self.gate.connect(hooks)
