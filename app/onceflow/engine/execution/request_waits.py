@@ -34,10 +34,12 @@ async def waiting_for_reply(
     cursor.requests += 1
     try:
         yield
-        while was_alone and is_in_flight(gate, record) and _is_overlapped(record):  # noqa: ASYNC110
-            await asyncio.sleep(_POLL_S)
-    finally:
-        cursor.requests -= 1
+    finally:  # After a timeout or an error, the record may continue too.
+        try:
+            while was_alone and is_in_flight(gate, record) and _is_overlapped(record):  # noqa: ASYNC110
+                await asyncio.sleep(_POLL_S)
+        finally:
+            cursor.requests -= 1
 
 
 def _is_overlapped(record: RecordEvent) -> bool:

@@ -487,8 +487,8 @@ class KeyPlacement:
                 table=self._name,
                 meaning=f"the code uses {describe_scan(self._name, prefix)}, but sees only one of "
                 f"its {self._count} partitions",
-                action=f"{PREFIX_REMEDY}, or use a table with one partition. See 'onceflow docs "
-                "keys#scan-by-prefix'"
+                action=f"{PREFIX_REMEDY}, or use a table with one partition. "
+                "See 'onceflow docs keys#scan-by-prefix'"
                 if has_remedy
                 else None,
             )

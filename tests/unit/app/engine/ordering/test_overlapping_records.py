@@ -1,6 +1,7 @@
 """An older record that arrives live, and whose agent awaits, loses no update of another input."""
 
 import asyncio
+from contextlib import suppress
 
 import pytest
 
@@ -212,3 +213,41 @@ async def test_a_record_continues_after_its_request_between_two_others(tmp_path,
         may_write.set()
         await driver.settle()
         assert (driver.table("totals")["k"], replies) == (1001, [0])
+
+
+@any_order
+async def test_a_record_whose_request_times_out_continues_between_two_others(tmp_path, order):
+    app = onceflow.App("shop", topic_partitions=1, **({"order": order} if order else {}))
+    totals = app.Table("totals", default=int)
+    has_read = asyncio.Event()
+    may_write = asyncio.Event()
+    timeouts = []
+
+    @app.agent(app.topic("slow", key_type=str, value_type=int))
+    async def add_slowly(stream):
+        async for amount in stream:
+            total = totals["k"]
+            has_read.set()
+            await may_write.wait()
+            totals["k"] = total + amount
+            yield amount
+
+    @app.agent(app.topic("quick", key_type=str, value_type=int))
+    async def add(stream):
+        async for amount in stream:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(None) as timeout:
+                    timeouts.append(timeout)
+                    await add_slowly.ask(1000, key="k", delivery="at_least_once")
+            totals["k"] += amount
+
+    async with TopologyDriver(app, tmp_path) as driver:
+        if order:
+            make_exclusive(app, "totals")
+        await driver.feed("quick", 1, key="k")
+        await has_read.wait()
+        timeouts[0].reschedule(0)
+        await let_others_run()
+        may_write.set()
+        await driver.settle()
+        assert driver.table("totals")["k"] == 1001
