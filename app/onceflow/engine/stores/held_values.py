@@ -48,6 +48,7 @@ from onceflow.serialization.tables.value_snapshots import (
     MUTABILITY,
     SCALARS,
     Mutability,
+    is_flat_and_unchanged,
     is_unchanged,
     take_general_snapshot,
     take_snapshot,
@@ -55,6 +56,9 @@ from onceflow.serialization.tables.value_snapshots import (
 
 KEPT_ENTRIES_MAX: Final = 1_000
 """The most entries of a table whose values stay kept after a commit. Each commit compares them."""
+
+_SWEEP_ENTRIES: Final = 32
+"""How many more entries a table keeps before it looks for values that can no longer change."""
 
 _OWN_REFERENCES: Final = 2
 """The reference count of a value to which only a `HeldValue` and `sys.getrefcount` refer."""
@@ -234,7 +238,16 @@ class ValueTracker:
         is_used: Whether a record has ever held one.
     """
 
-    __slots__ = ("_appends", "_kept", "_last_assigned", "_plans", "_table", "is_enabled", "is_used")
+    __slots__ = (
+        "_appends",
+        "_kept",
+        "_last_assigned",
+        "_plans",
+        "_sweep_at",
+        "_table",
+        "is_enabled",
+        "is_used",
+    )
 
     def __init__(self, table: Any, appends: AppendedValues) -> None:
         self._appends = appends
@@ -245,12 +258,13 @@ class ValueTracker:
         self._plans: dict[tuple[Site, ...], Plan] = {}
         self._kept: dict[tuple[int, object], tuple[HeldValue, ...]] = {}
         """By partition number and key, the oldest value that is referred to, and the newest."""
+        self._sweep_at = _SWEEP_ENTRIES
 
     @property
     def table_name(self) -> str:
         return self._table.name
 
-    def hold[T](
+    def hold[T](  # noqa: C901 - hot path
         self, key: object, value: T, entry: Entry | None = None, *, is_read: bool = True
     ) -> T:
         """Let the current record hold a value that it reads, or is about to assign.
@@ -312,7 +326,29 @@ class ValueTracker:
         self._kept[place] = (kept[0], held) if kept and is_referred_to else (held,)
         self._last_assigned = self._last_assigned if is_read else held
         self.is_used = True
+        if len(self._kept) > self._sweep_at:
+            self._sweep_kept_values()
         return value
+
+    def _sweep_kept_values(self) -> None:
+        """Forget the unchanged models that the application cannot reach, in whole or in part.
+
+        They need no further check. Making the last one now, and not at the next read or commit,
+        finds them still in the processor's cache, and lets the next records reuse their memory.
+        """
+        for place, kept in [*self._kept.items()]:
+            held = kept[0]
+            if (
+                held.has_attributes
+                and held is kept[-1]
+                and not held.origins
+                and sys.getrefcount(held.value) <= _OWN_REFERENCES
+                and sys.getrefcount(held.value.__dict__) <= _OWN_REFERENCES
+                and is_flat_and_unchanged(held.snapshot, held.value)
+                and self._kept.get(place) is kept  # A thread of a record may have read the entry.
+            ):
+                self._kept.pop(place, None)
+        self._sweep_at = 2 * len(self._kept) + _SWEEP_ENTRIES
 
     def has_real_value(self, key: object) -> bool:
         """Return whether the current record holds an entry's value itself, and no stand-in."""
@@ -516,6 +552,7 @@ class ValueTracker:
                 elif not held.origins and sys.getrefcount(held.value) > _OWN_REFERENCES:
                     reachable.setdefault(place, (held,))
         self._kept = dict(islice(reachable.items(), KEPT_ENTRIES_MAX))
+        self._sweep_at = 2 * len(self._kept) + _SWEEP_ENTRIES
 
     def _check_late_change(self, held: HeldValue) -> None:
         # With origins, its record is in progress, has failed, or has discarded the change.

@@ -100,6 +100,18 @@ def take_general_snapshot(value: Any) -> Any:
         return [value.__class__, RecursionError]  # No table can store it either.
 
 
+def is_flat_and_unchanged(snapshot: Any, value: Any) -> bool:
+    """Return whether a value's `Mutability.ATTRIBUTES` are immutable, and as at ``snapshot``."""
+    attributes: dict[str, Any] = value.__dict__.copy()
+    attributes.pop(_EVALUATED, None)
+    if not _IMMUTABLE.issuperset(map(type, attributes.values())):
+        return False
+    try:  # `take_snapshot`, without its calls
+        return marshal.dumps(value.__dict__, MARSHAL_VERSION) == snapshot
+    except ValueError:
+        return attributes == snapshot
+
+
 def is_unchanged(snapshot: Any, cls: type, value: Any) -> bool:
     """Return whether ``value`` has the state that an object of ``cls`` had at ``snapshot``."""
     if value.__class__ is not cls:

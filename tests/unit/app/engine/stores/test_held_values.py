@@ -4,6 +4,7 @@ import dataclasses
 import json
 import operator
 import re
+import weakref
 from collections import defaultdict
 from decimal import Decimal
 from functools import cached_property
@@ -15,7 +16,7 @@ import pytest
 
 import onceflow
 from harness.driver.value_programs import AS_IN_A_DICT, DECLINING, UNDECIDED, compile_agent, new
-from onceflow.engine.stores import symbolic_stack
+from onceflow.engine.stores import held_values, symbolic_stack
 from onceflow.errors import ConfigError
 from onceflow.testing import TopologyDriver
 
@@ -261,6 +262,43 @@ async def test_the_attributes_of_models_are_stored(app, tmp_path, cls):
     declare(app, "t[k].cents += x", app.Table("t", default=cls, value_type=cls))
     found = await run(app, tmp_path, commits=True)
     assert {key: each.cents for key, each in found.items()} == {"ann": 550, "bob": 605}
+
+
+async def run_one_epoch(app, directory, count):
+    async with TopologyDriver(app, directory) as driver:
+        await driver.feed_many("in", [(str(number), number) for number in range(count)])
+        await driver.settle()
+
+
+@pytest.mark.parametrize("cls", [Plain, Validated, Item])
+@pytest.mark.parametrize("count", [100, 300])
+async def test_models_that_cannot_change_any_more_are_let_go(app, tmp_path, cls, count):
+    body = "a = t[k]\nrefs.append(ref(a))\nseen.append(sum(e() is not None for e in refs))"
+    names = {"refs": [], "ref": weakref.ref}
+    seen = declare(app, body, app.Table("t", default=cls), names=names)
+    await run_one_epoch(app, tmp_path, count)
+    assert len(seen) == count
+    assert max(seen) <= held_values._SWEEP_ENTRIES + 10
+
+
+@pytest.mark.parametrize("changed_at", [5, 99])
+@pytest.mark.parametrize(
+    ("default", "part", "change"),
+    [
+        (Item, "t[k]", "kept.pop().cents = 1"),
+        (Validated, "t[k]", "kept.pop().cents = False"),
+        (Item, "vars(t[k])", "kept.pop()['cents'] = 1"),
+        (lambda: Cart(Item()), "t[k].item", "kept.pop().cents = 1"),
+        (lambda: Plain([]), "t[k].cents", "kept.pop().append(1)"),
+    ],
+)
+async def test_a_late_change_is_found_among_many_models(
+    app, tmp_path, default, part, change, changed_at
+):
+    body = f"a = {part}\nif x == 0:\n    kept.append(a)\nif x == {changed_at}:\n    {change}"
+    declare(app, body, app.Table("t", default=default), names={"kept": []})
+    with pytest.raises(ConfigError, match="after its record had finished"):
+        await run_one_epoch(app, tmp_path, 100)
 
 
 async def test_a_nested_faust_model_is_stored(app, tmp_path):
