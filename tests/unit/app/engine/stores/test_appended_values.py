@@ -265,7 +265,7 @@ def run_random_steps(directory, name, seed, commit_share):
                 steps[random.choice(bodies)]("k", draw(random, number))
             if random.random() < 0.05:
                 raise KeyError  # noqa: TRY301
-        except (TypeError, AttributeError, KeyError, ConfigError) as error:
+        except (TypeError, AttributeError, LookupError, ConfigError) as error:
             seen.append(type(error))
             point.roll_back()
         point.release()
