@@ -207,12 +207,20 @@ def list_records(
             "records"
         )
     if not total and chosen.topic is not None:
-        _explain_late_topic(application, app_path, chosen.topic)
+        _explain_empty_topic(application, dlq, app_path, chosen.topic)
 
 
-def _explain_late_topic(application: Any, app_path: str, topic: str) -> None:
+def _explain_empty_topic(application: Any, dlq: DeadLetterQueue, app_path: str, topic: str) -> None:
+    """Say where the records of ``topic`` may be, if ``--topic`` has selected none."""
     from onceflow.engine.runtime.runtime import get_runtime
 
+    origins = (each.origin for each in _read_dead_letters(dlq, None))
+    found = {each.topic for each in origins if each is not None}
+    if found and topic not in found:
+        print_message(
+            f"The dead-letter records came from other topics: {', '.join(sorted(found))}. Behind "
+            "group_by() or in key order, records come from an internal topic; use --agent."
+        )
     sources = get_runtime(application).state_registry.list_state_sources()
     if any(each.late == topic for each in sources):
         print_message(
@@ -354,6 +362,8 @@ def replay(
     refusals = list_refusals(review.harms, accepted)
     document = build_redrive_document(dlq, plan, review, refusals, execute, sent, is_truncated)
     print_result(document, output, partial(print_redrive_result, is_each=is_each))
+    if not plan and chosen.topic is not None:
+        _explain_empty_topic(application, dlq, app_path, chosen.topic)
     _report_unreplayed_dead_letters(document, selected_ids)
 
 

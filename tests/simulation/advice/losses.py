@@ -79,6 +79,13 @@ def reset_for_a_recreated_input_keeps_dead_letters(shop):
     shop.work()
 
 
+@follows()
+def dead_letters_of_an_internal_topic_are_not_overlooked(shop):
+    dead_letter_behind_a_group_by(shop)
+    for command in ("list", "replay"):
+        assert "use --agent" in shop.run(f"dlq {command} MODULE:APP --topic payments")
+
+
 def _copy(app, sink=()):
     @app.agent(topic(app, "deposits"), name="copy", sink=sink)
     async def copy(stream):

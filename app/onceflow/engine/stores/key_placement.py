@@ -61,8 +61,8 @@ if TYPE_CHECKING:
 
 
 PREFIX_REMEDY: Final = (
-    "begin the prefix and all keys of the table with the record's key, as in prefix=f'{key}:' or "
-    "prefix=(key,)"
+    "begin the prefix and all keys of the table with the record's key, as in prefix=(key,), or in "
+    "prefix=f'{key}:' with a delimiter that no record key contains"
 )
 
 
@@ -392,7 +392,11 @@ class KeyPlacement:
         subject = f"a record of {record.batch.run.topic}"
         selectors = self._rules.get_rule(self._name).get(split_key(key)[0], ())
         if any(each[0] in "<>" and ord(each[-1]) in raw for each in selectors):
-            raise self._build_record_error(key, f"the key of {subject} contains the delimiter")
+            raise self._build_record_error(
+                key,
+                f"the key of {subject} contains the delimiter",
+                "If record keys can contain it, use tuples as the table's keys.",
+            )
         if self._is_established(record):
             self._fail_if_alone(key, *_locate(record), f"{subject} has another key")
         if key.__class__ is PartialKey:
@@ -435,10 +439,15 @@ class KeyPlacement:
             self._shortcuts.clear()
             raise self._build_record_error(key, cause)
 
-    def _build_record_error(self, key: Any, cause: str) -> DeserializationError:
+    def _build_record_error(
+        self,
+        key: Any,
+        cause: str,
+        remedy: str = "Send the record again with the key that the entry belongs to.",
+    ) -> DeserializationError:
         return DeserializationError(
             f"Table {self._name}: {cause}, so the entry {key!r:.80} may be in another partition. "
-            "The table was not used. Send the record again with the key that the entry belongs to."
+            f"The table was not used. {remedy}"
         )
 
     def _choose_kind(self) -> DiagnosticKind:

@@ -52,9 +52,8 @@ class Table(LookupMixin[K, V], StoredTable[K, V]):
 
     Use `table[key]`, `table[key] = value`, `del table[key]`, `key in table` and `len(table)`.
     An agent reads and writes only the partition of the record that it is processing, and its
-    updates are committed with that record. If you change a value in place, assign it again to
-    store the change. In `Table[K, V]`, `K` is the type of the keys and `V` is the type of the
-    values.
+    updates are committed with that record. That includes changes to a value in place.
+    In `Table[K, V]`, `K` is the type of the keys and `V` is the type of the values.
 
     If the table has several partitions, each key must belong to the key of its record: it is that
     key, or has it as a member, or as its first or last delimited field. A callback has the record
