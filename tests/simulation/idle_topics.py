@@ -16,7 +16,7 @@ from onceflow.simulation.runner import temporary_run_directory
 from onceflow.simulation.simulation import Simulation
 
 TOPICS = 12
-RECORDS = 15
+RECORDS = 40
 
 
 def _make_app(has_windows):
@@ -66,7 +66,7 @@ def _run(simulation, case, commits, found):
     commits.clear()
     for number in range(RECORDS):
         kafka.append("pay.0", b"ann", b"%d" % number, timestamp_ms=int(env.time() * 1000))
-        simulation.sleep(0.15)
+        simulation.sleep(0.1)  # About one commit in four is a sweep, or repeats its offsets.
     found["offsets"], found["described"] = map(statistics.median, zip(*commits, strict=True))
     simulation.sleep(1)
     found["copies"] = [json.loads(each.value) for each in kafka.records("copies")][TOPICS:]

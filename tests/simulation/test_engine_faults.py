@@ -39,7 +39,7 @@ def test_an_exception_of_foreign_code_beneath_the_engine_is_no_fault():
     faults, context = [], copy_context()
     context.run(engine_fault_listener.set, faults.append)
     for append, error in ((interrupt, TimeoutError), (None, TypeError)):
-        part = SimpleNamespace(saved=None, dirty=SimpleNamespace(append=append))
+        part = SimpleNamespace(saved=None, counter=None, dirty=SimpleNamespace(append=append))
         cell = TableCacheEntry(b"a", None)
         with pytest.raises(error):
             context.run(TablePartition.set_value_without_encoding, part, cell, 1)

@@ -66,7 +66,9 @@ class InputWriter:
         for topic in dict.fromkeys(topics):
             self.kafka.create_topic(topic, design.partitions)
         for number in range(0 if self.is_extended else design.partitions):  # the initial load
-            self.kafka.append("prices", b"none", b"0", partition=number, timestamp_ms=1)
+            keys = (b"none%d" % each for each in count())
+            key = next(each for each in keys if partition_for(each, design.partitions) == number)
+            self.kafka.append("prices", key, b"0", partition=number, timestamp_ms=1)
 
     def begin_phase(self, phase: str, start_ms: int) -> None:
         """Draw the events of a phase, and write the records that precede them."""

@@ -19,6 +19,7 @@ class Batch:
     visits = 0
 
     def __init__(self, partition, offset=0):
+        self.number = partition.number
         self._partition, self.attempt_id, self.readers_left = partition, None, 2
         self.run, self.next_offset = SimpleNamespace(offsets=[offset]), offset + 1
 
