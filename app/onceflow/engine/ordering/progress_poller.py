@@ -54,8 +54,8 @@ _PAUSE_S_MAX: Final = 1.0
 _FOLLOWED_S: Final = 0.25
 """How long the held records of a followed topic wait for a commit, before they get a poll."""
 
-_IN_DEMAND_S: Final = 1.0
-"""How long after a request further ones are expected."""
+_IN_DEMAND_COMMITS: Final = 10
+"""For how many commits after a request further ones are expected, however slow commits are."""
 
 _STUCK_S: Final = 3.0
 """After this time, a source that stands before its end is searched for records.
@@ -101,7 +101,7 @@ class ProgressPoller:
         self._holding: set[Target] = set()
         """The followed topics that wait for the next commit, or else for ``_timer``."""
         self._timer: asyncio.TimerHandle | None = None
-        self._requested_s = -math.inf
+        self._requested_commit = -math.inf
         self._commits = 0
         self._end_sums: dict[str, int] = {}
 
@@ -135,7 +135,7 @@ class ProgressPoller:
 
     def request(self, target: Target) -> None:
         """Make sure that the sources of ``target`` are polled again."""
-        self._requested_s = env.monotonic()
+        self._requested_commit = self._commits
         self._schedule([target])
 
     def request_when_due(self, target: Target) -> None:
@@ -160,7 +160,7 @@ class ProgressPoller:
     @property
     def is_in_demand(self) -> bool:
         """Whether records have lately waited for a poll that began only after their arrival."""
-        return env.monotonic() - self._requested_s < _IN_DEMAND_S
+        return self._commits - self._requested_commit < _IN_DEMAND_COMMITS
 
     def build_upstream(self, target: Target) -> Upstream:
         graph = self._graph.order.graph
