@@ -38,20 +38,34 @@ def store_models(run: Run, model: Any) -> Program:
 
 
 def grow_value(
-    run: Run, kind: type, add: Callable[[Any, dict[str, Any]], object], value_type: Any = None
+    run: Run, kind: type, make: Callable[[dict[str, Any]], Any], value_type: Any = None
 ) -> Program:
     table = run.app.Table("t", default=kind, value_type=value_type)
 
     def grow(key: str, value: dict[str, Any]) -> None:
         held = table[key]
-        add(held, value)
+        if kind is list:
+            held.append(make(value))
+        elif kind is set:
+            held.add(make(value))
+        else:
+            held.update(dict([make(value)]))
         table[key] = held
 
-    expected = kind()
-    for order in run.orders:
-        add(expected, order.value)
+    expected = kind(make(order.value) for order in run.orders)
     run.call_per_record(run.source, grow)
     return Program(lambda driver: driver.table("t") == {"k0": expected})
+
+
+def grow_value_elsewhere(run: Run) -> Program:
+    """The function that gets the list could read it, so each record decodes all its items."""
+    table = run.app.Table("t", default=list)
+
+    def add(held: list[Any], value: dict[str, Any]) -> None:
+        held.append(dict(value))
+
+    run.call_per_record(run.source, lambda key, value: add(table[key], value))
+    return Program(lambda driver: driver.table("t") == {"k0": [e.value for e in run.orders]})
 
 
 def add_to_sets(run: Run) -> Program:
@@ -141,32 +155,38 @@ CASES = (
         "list_hot",
         "appending numbers to one list",
         kind=list,
-        add=lambda held, value: held.append(value["id"]),
+        make=lambda value: value["id"],
     ),
     _GROWING.vary(
         "list_of_dicts_hot",
         "appending dicts to one list",
         kind=list,
-        add=lambda held, value: held.append(dict(value)),
+        make=dict,
     ),
     _GROWING.vary(
         "list_of_pydantic_hot",
         "appending pydantic models to one list",
         kind=list,
-        add=lambda held, value: held.append(ItemModel(**value)),
+        make=lambda value: ItemModel(**value),
         value_type=list[ItemModel],
     ),
     _GROWING.vary(
         "set_hot",
         "adding numbers to one set",
         kind=set,
-        add=lambda held, value: held.add(value["id"]),
+        make=lambda value: value["id"],
     ),
     _GROWING.vary(
         "dict_hot",
         "adding keys to one dict",
         kind=dict,
-        add=lambda held, value: held.update({str(value["id"]): 1}),
+        make=lambda value: (str(value["id"]), 1),
+    ),
+    replace(
+        _GROWING,
+        name="list_passed_on_hot",
+        title="passing one list to a function that appends",
+        declare=grow_value_elsewhere,
     ),
     *Case("set_table", "a set table", add_to_sets).with_hot(),
     _READING.vary(
