@@ -22,7 +22,7 @@ from onceflow.sinks.sql_outbox import decode_outbox_message
 from simulation.workers.inputs import ID, partition_of
 from simulation.workers.library import SENTINEL
 from simulation.workers.model import DIRECT_SOURCES, PLAIN_TABLES, Agent, Plan, Source, Version
-from simulation.workers.sorted_order import Releases, choose_order
+from simulation.workers.sorted_order import Releases, choose_order, number_sections
 from simulation.workers.versions import app_id, common_name, owner_of
 
 _IDS = re.compile(rb'"id": ?"(\w+)"')
@@ -237,7 +237,8 @@ class Ledger:
         records = [each for each in records if each.partition == partition.number]
         keyed = [(dict(e.headers or ()).get(SORT_HEADER, b""), e.offset, e) for e in records]
         done = [e for e in keyed if after.is_done(*e[:2]) and not before.is_done(*e[:2])]
-        done.sort(key=lambda each: (each[1] != before.next_offset, each[:2]))
+        sections = number_sections(records)
+        done.sort(key=lambda each: (each[1] != before.next_offset, sections[each[1]], each[:2]))
         positions = [each.offset for each in records if each.offset in offsets]
         deliveries = {offset: delivery_of(record) for _, offset, record in done}
         order = choose_order(

@@ -13,6 +13,8 @@ from contextlib import contextmanager
 from itertools import combinations
 from unittest.mock import patch
 
+from onceflow.decisions.order.sort_state import SORT_HEADER
+from onceflow.engine.failures.dead_letters import READERS
 from onceflow.engine.ordering import partition_sorter
 from onceflow.ids import Partition
 from onceflow.kafka.records import RecordRun
@@ -35,6 +37,21 @@ def observe_releases() -> Generator[Releases]:
 
     with patch.object(partition_sorter, "to_run", observe):
         yield releases
+
+
+def number_sections(records: list) -> dict[int, int]:
+    """Map each offset to the section of the log within which its record is sorted.
+
+    A record that was written while the topic was not sorted neither overtakes nor is overtaken. A
+    replayed dead letter has no sort key either, but goes first.
+    """
+    sections = {}
+    number = 0
+    for record in records:
+        is_barrier = not {SORT_HEADER, READERS} & dict(record.headers or ()).keys()
+        sections[record.offset] = number + is_barrier
+        number += 2 * is_barrier
+    return sections
 
 
 def choose_order(

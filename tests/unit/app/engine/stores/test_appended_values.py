@@ -264,7 +264,7 @@ def run_random_steps(directory, name, seed, commit_share):
             with driver.record():
                 steps[random.choice(bodies)]("k", draw(random, number))
             if random.random() < 0.05:
-                raise KeyError  # noqa: TRY301
+                raise KeyError
         except (TypeError, AttributeError, LookupError, ConfigError) as error:
             seen.append(type(error))
             point.roll_back()
