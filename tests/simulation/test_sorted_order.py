@@ -13,6 +13,11 @@ def test_an_older_record_that_was_written_later_may_follow_newer_ones(released):
     assert choose_order(BY_KEY, released, [0.1, 0.2, 2.9].__getitem__) == released
 
 
+def test_the_result_of_a_callback_may_follow_only_records_before_it():
+    assert choose_order(BY_KEY, [0, 1, 2], lambda _: 0, results={2}) == [0, 1, 2]
+    assert choose_order([0, 2, 1], [2, 0, 1], lambda _: 0, results={0}) == [0, 2, 1]
+
+
 @pytest.mark.parametrize(
     ("released", "input_s"),
     [

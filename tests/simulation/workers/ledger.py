@@ -22,7 +22,7 @@ from onceflow.sinks.sql_outbox import decode_outbox_message
 from simulation.workers.inputs import ID, partition_of
 from simulation.workers.library import SENTINEL
 from simulation.workers.model import DIRECT_SOURCES, PLAIN_TABLES, Agent, Plan, Source, Version
-from simulation.workers.sorted_order import Releases, choose_order, number_sections
+from simulation.workers.sorted_order import Releases, choose_order, is_callback_key, number_sections
 from simulation.workers.versions import app_id, common_name, owner_of
 
 _IDS = re.compile(rb'"id": ?"(\w+)"')
@@ -245,6 +245,7 @@ class Ledger:
             [*deliveries],
             [self._releases.get((partition, each), each) for each in positions],
             lambda offset: self._get_input_s(deliveries[offset].id),
+            {offset for key, offset, _ in done if is_callback_key(key)},
         )
         for offset, position in zip(order, positions, strict=True):
             delivery = deliveries[offset]._replace(position=Position(*partition, position))
