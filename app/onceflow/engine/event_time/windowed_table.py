@@ -27,6 +27,7 @@ from onceflow.decisions.event_time.window_closing_rules import (
     split_open_and_missed_windows,
 )
 from onceflow.engine.api_types import ConsistencyLevel, Duration, Instant, K, V
+from onceflow.engine.clients.topic_creation import clear_declared_partition_counts
 from onceflow.engine.event_time import window_diagnostics
 from onceflow.engine.event_time.due_entry_scan import ClosedWindowCollector
 from onceflow.engine.event_time.grid_windows import GridWindow
@@ -506,6 +507,9 @@ class WindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper, Generic[K, V])
         if index is not None:
             index.is_internal = True
             index.indexed_table = table
+            clear_declared_partition_counts(
+                table.app, [index.changelog_topic_name], like=table.changelog_topic_name
+            )
         self._windows = cast("TableWindows", table.windows)
         self._shifted = table.window if isinstance(table.window, GridWindow) else None
         # As a float, because dividing floats by it is faster.

@@ -509,6 +509,15 @@ class WindowedSetTableWrapper(WindowWrapper):
 
     ValueType = WindowedSetsOfKey
 
+    def __init__(self, table: StoredTable, **options: Any) -> None:
+        if options.get("key_index"):
+            raise ConfigError(
+                f"Set table {table.name}: key_index=True is not supported (nor is it in Faust). No "
+                "records were processed. Remove it. To iterate over the keys, also write them to a "
+                "Table with the same windows and key_index=True."
+            )
+        super().__init__(table, **options)
+
 
 class _SetTable(Table[K, Any], Generic[K, V]):
     """The base class of set tables and global set tables."""
@@ -540,6 +549,7 @@ class _SetTable(Table[K, Any], Generic[K, V]):
         manager.loop = None
         if manager.enabled:
             manager.agent.uses = (self,)  # Inspection does not follow Faust's code.
+            self.alike = frozenset([manager.topic.get_topic_name()])
         if not is_json_serializer(self.key_serializer) or not is_json_serializer(
             self.value_serializer
         ):

@@ -235,7 +235,8 @@ class Table(LookupMixin[K, V], StoredTable[K, V]):
                 but the window closes only when the event time of a write to the same partition
                 reaches the window's end plus `expires`. Prefer `grace`.
             key_index: Whether to maintain an index of the keys that are written from now on.
-                Iterating over the keys of a windowed table requires the index.
+                Iterating over the keys of a windowed table requires the index. Set tables do not
+                support it.
             grace: The grace period, in seconds or as a `timedelta`. A window closes permanently
                 when stream time reaches its end plus `grace`. The table's `on_window_close` is then
                 called once, and late records go to the table's `late` topic. `grace` cannot be

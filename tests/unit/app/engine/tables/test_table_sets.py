@@ -206,6 +206,12 @@ async def test_the_set_manager_is_an_agent_of_its_topic(app):
     assert tags.manager_topic_name == "tags-setmanager"
 
 
+@pytest.mark.parametrize("kind", ["SetTable", "SetGlobalTable"])
+async def test_a_key_index_of_a_set_table_is_refused(app, kind):
+    with pytest.raises(ConfigError, match="Set table tags: key_index=True is not supported"):
+        getattr(app, kind)("tags").tumbling(10, expires=60, key_index=True)
+
+
 async def test_members_and_keys_of_bytes_are_restored_from_logs_of_both_forms(app, tmp_path):
     """Earlier versions wrote bytes bare, as in [1,ann], which is no JSON."""
     seen, windowed = app.SetTable("seen"), app.SetTable("windowed").tumbling(10)
