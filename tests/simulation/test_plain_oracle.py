@@ -198,6 +198,36 @@ def test_a_failing_record_must_be_dead_lettered_without_an_effect():
     assert kinds_of(program, records, dead_letters=[3], **committed) == ["wrong result of counter"]
 
 
+@pytest.mark.parametrize(
+    ("changes", "is_allowed"),
+    [
+        ({}, True),
+        ({"refused": set()}, False),
+        ({"refused": {1}}, False),
+        ({"mistake": "missing group_by"}, False),
+        ({"partition": 0}, False),
+        ({"results": [["bob", ["counter", 3, 0]]]}, False),
+        ({"results": [["ann", ["counter", 1, 0]]]}, False),
+    ],
+)
+def test_a_result_may_lack_only_a_record_of_a_refused_partition(changes, is_allowed):
+    program = build("counter", "two_agents")
+    program.mistakes = {changes.get("mistake", "partitioners differ"): ["spent"]}
+    records = [
+        order(1, 0.1, "returns"),
+        order(2, 0.2)._replace(partition=changes.get("partition", 1)),
+        order(3, 0.3, "returns", customer="bob"),
+    ]
+    kinds = kinds_of(
+        program,
+        records,
+        results=[["ann", ["counter", 2, 0]], *changes.get("results", [])],
+        refusals=["Table spent is split."],
+        refused_partitions=changes.get("refused", {0}),
+    )
+    assert kinds == ([] if is_allowed else ["wrong result of counter"])
+
+
 def test_every_feature_is_drawn_and_every_program_has_results():
     designs = [draw_design(seed, has_windows=False) for seed in range(300)]
     assert {name for each in designs for name in each.features} == FEATURES.keys()

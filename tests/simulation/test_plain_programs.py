@@ -86,3 +86,29 @@ def test_punctual_records_are_counted_and_their_results_arrive():
     )
     problems = {rule: each.problems for rule, each in zip(PUNCTUAL, outcomes, strict=True)}
     assert problems == {rule: [] for rule in PUNCTUAL}
+
+
+def test_a_key_index_follows_a_pattern_with_another_partition_count():
+    features = (
+        "new_topic hopping_windows windowed_sets expires aggregates running_totals time_field "
+        "local_time_without_zone far_future"
+    )
+    changes = {"features": features.split(), "partitions": 2, "arrival": "first start"}
+    [outcome] = run_plain([{"seed": 15300575, "changes": changes}])
+    assert not outcome.problems
+
+
+@pytest.mark.parametrize(
+    ("seed", "steps", "conditions"),
+    [
+        (15300093, "changed_after_assignment numeric_keys", {"partitions": 2, "arrival": "live"}),
+        (15320076, "counter changed_after_assignment", {"partitions": 3}),
+    ],
+    ids=["refused at once", "refused later"],
+)
+def test_another_worker_commits_without_the_record_of_a_refused_partition(seed, steps, conditions):
+    features = [*steps.split(), "two_agents", "other_partitioner"]
+    changes = {"features": features, "workers": 2, **conditions}
+    [outcome] = run_plain([{"seed": seed, "changes": changes}])
+    assert not outcome.problems
+    assert {"exception.refused write", "refused.partitioners differ"} <= outcome.paths.keys()

@@ -464,7 +464,8 @@ class DiagnosticKind(StrEnum):
         _REPARTITION_INPUTS,
     )
     """Topics that use the same table have different partitioners. Joins and table lookups would
-    miss matches."""
+    miss matches. Results that other workers have committed before they stop can lack the records of
+    the refused partitions, so consumers must replace them with the recomputed ones."""
 
     PARTITIONER_CHANGED = _row(
         "partitioner_changed",

@@ -10,6 +10,8 @@ from collections.abc import Callable
 from textwrap import dedent
 from typing import NamedTuple
 
+from simulation.plain.program import PARTITIONERS_DIFFER
+
 
 class Feature(NamedTuple):
     add: Callable
@@ -720,7 +722,7 @@ def other_partitioner(program, random):
     for name in ["orders", *program.side_inputs * is_everywhere]:
         program.inputs[name].partitioner = "crc32"
     if program.side_inputs and is_everywhere != (program.route == "direct"):
-        program.add_key_mistake("partitioners differ", *program.state)
+        program.add_key_mistake(PARTITIONERS_DIFFER, *program.state)
 
 
 @feature("placement", weight=0.5)

@@ -12,6 +12,9 @@ from textwrap import dedent, indent
 RESULTS = "results"
 """The topic of all results. A value is ``[feature, record id or time, *what the code saw]``."""
 
+PARTITIONERS_DIFFER = "partitioners differ"
+"""The mistake by which the records of one key are in partitions with different numbers."""
+
 _HEAD = """\
 import asyncio
 import dataclasses

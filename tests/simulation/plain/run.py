@@ -6,6 +6,7 @@ import importlib.util
 import json
 import math
 import pkgutil
+import re
 import sys
 import time
 from pathlib import Path
@@ -20,7 +21,7 @@ from onceflow.simulation.sinks import SimulatedDatabase
 from simulation.plain import database
 from simulation.plain.conditions import STALL_S
 from simulation.plain.design import draw_design
-from simulation.plain.program import RESULTS
+from simulation.plain.program import PARTITIONERS_DIFFER, RESULTS
 
 STEP_S = 0.25
 AFTER_REFUSAL_S = 1.0
@@ -36,7 +37,9 @@ class Run:
         self._records = design.draw_records(self._program)
         self._committed = design.create_committed()
         self._start_s = design.start_s
-        self._has_assignment = False
+        self._assignments = {}
+        self._awaits_refusals = PARTITIONERS_DIFFER in self._program.mistakes
+        """Whether a result may be wrong until the worker with the missing record has refused."""
         self._existing_topics = set()
         self._path = simulation.directory / "shop.py"
         self._path.write_text(self._program.write_source(), "utf-8")
@@ -67,7 +70,7 @@ class Run:
             simulation.wait_until(lambda: not any(e.process for e in simulation.workers), STALL_S)
         elif design.arrival == "first start":
             simulation.sleep(length_s * 0.9)
-        if not self._committed.refusals:
+        if self._awaits_refusals or not self._committed.refusals:
             self._start_workers()
             inject_faults(simulation, design.draw_faults())
         return self._wait_for_verdict(max(self._start_s + length_s, simulation.scheduler.now))
@@ -84,10 +87,12 @@ class Run:
                 verdict = judge.judge(committed)
             if committed.refusals:
                 simulation.sleep(AFTER_REFUSAL_S)
+                if self._awaits_refusals and judge.judge(committed).wrong:
+                    continue
                 break
             is_done = not verdict.missing and simulation.scheduler.now > calm_s
             simulation.sleep(STEP_S)
-            if verdict.wrong or is_done:
+            if (verdict.wrong and not self._awaits_refusals) or is_done:
                 break
         return judge.judge(committed)
 
@@ -112,7 +117,7 @@ class Run:
             worker.start()
 
     def _have_workers_started(self):
-        return self._committed.refusals or self._simulation.problems or self._has_assignment
+        return self._committed.refusals or self._simulation.problems or self._assignments
 
     def _import_app(self):
         spec = importlib.util.spec_from_file_location("shop", self._path)
@@ -133,7 +138,13 @@ class Run:
         )
 
     def _note_assignment(self, log_record):
-        self._has_assignment |= log_record.getMessage().startswith("partitions_assigned")
+        message = log_record.getMessage()
+        if message.startswith("partitions_assigned"):
+            numbers = re.findall(r"'(?:orders|returns)-(\d+)'", message)
+            self._assignments[self._simulation.scheduler.current.name] = {*map(int, numbers)}
+        elif self._awaits_refusals and re.match(r"worker_failed .*partitioners_differ:", message):
+            owned = self._assignments.get(self._simulation.scheduler.current.name, set())
+            self._committed.refused_partitions |= owned
 
     def _note_refusal(self, ended):
         """Return whether a worker has refused. Only the first that does so restarts."""

@@ -7,9 +7,10 @@ import enum
 import json
 from dataclasses import dataclass, field
 
+from onceflow.kafka.partitioner import partition_for
 from simulation.plain.dictionaries import Lookup
 from simulation.plain.oracle import run_on_dictionaries
-from simulation.plain.program import RESULTS
+from simulation.plain.program import PARTITIONERS_DIFFER, RESULTS
 
 EXCEPTIONS = {
     "conditional assignment": "A change that the code assigns back only on some paths is "
@@ -24,7 +25,8 @@ EXCEPTIONS = {
     "default not stored": "Unlike in a `defaultdict`, reading a default need not create an entry.",
     "skipped row": "An upsert sink may skip a row that a newer one replaces.",
     "refused write": "Until they stop too, other partitions go on without the refused record's "
-    "write to one of their keys.",
+    "write to one of their keys. If partitioners differ, that also holds for the unprocessed "
+    "records in the partitions of a worker that has refused for that reason.",
     "rows before a refusal": "Two partitions that write one row are noticed only after both have "
     "written it, so an older row may have replaced a newer one by then.",
     "late record": "A record beyond the grace period may miss a window, if the late topic says so.",
@@ -56,6 +58,8 @@ class Committed:
         rows: For each sink, the rows in the order in which they were applied.
         dead_letters: The ids of the dead-lettered records.
         refusals: The messages of the `ConfigError` with which workers have stopped.
+        refused_partitions: The partition numbers that workers owned when they stopped with
+            ``partitioners_differ``.
     """
 
     results: list = field(default_factory=list)
@@ -64,6 +68,7 @@ class Committed:
     rows: dict = field(default_factory=dict)
     dead_letters: list = field(default_factory=list)
     refusals: list = field(default_factory=list)
+    refused_partitions: set = field(default_factory=set)
 
     @property
     def size(self):
@@ -177,7 +182,42 @@ class Judge:
             done = {value[1] for _, value in committed.results if value[0] == "transfer"}
             orders = {each.id for each in self._records if each.topic in {"orders", "returns"}}
             left_out |= orders - done
+        if refused := self._find_refused_records(committed):
+            verdict.allow("refused write")
+            left_out |= refused
         return frozenset(left_out)
+
+    def _find_refused_records(self, committed):
+        """Return the ids of the orders that wait in a partition that ``partitioners_differ`` stops.
+
+        An order counts only if its own partition has processed no later order of its topic or
+        customer, and another partition has processed a later order of its customer.
+        """
+        if PARTITIONERS_DIFFER not in self._program.mistakes:
+            return set()
+        done = {value[1] for _, value in committed.results}
+        orders = [self._place(e) for e in self._records if e.topic in {"orders", "returns"}]
+        refused = set()
+        for order in orders:
+            if order.id in done or order.partition not in committed.refused_partitions:
+                continue
+            later = [each for each in orders if each.id in done and each.at_s > order.at_s]
+            is_skipped = any(
+                each.topic == order.topic or each.key == order.key
+                for each in later
+                if each.partition == order.partition
+            )
+            if not is_skipped and any(each.key == order.key for each in later):
+                refused.add(order.id)
+        return refused
+
+    def _place(self, order):
+        """Return an order with the key and the partition with which it reaches the steps."""
+        if order.topic != "orders" or self._program.route == "direct":
+            return order
+        key = str(order.value["customer"])
+        partition = partition_for(key.encode(), self._program.partitions)
+        return order._replace(key=key, partition=partition)
 
 
 def _compare_results(expected, committed, verdict, start_s):
