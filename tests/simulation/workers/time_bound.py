@@ -47,6 +47,8 @@ MARGIN_S = 15
 """The time for everything that is no wait: starts, rebalances, restores and commits."""
 BACKOFF_S_MAX = 5
 """The longest pause before a retry (error-handling.md, sinks.md)."""
+PAUSE_PER_ABORTED = 9
+"""The pause of a partition, as a multiple of the transaction that it has aborted (agents.md)."""
 RESUME_S = 10
 """How long workers may take to notice that an agent was resumed (commands.md)."""
 IDLE_CLEANUP_S = 60
@@ -114,6 +116,7 @@ def plan_terms(plan: Plan, session_s_max: float) -> Terms:
         **(failover_terms(plan.settings, session_s_max) if may_fail_over else {}),
         "sleeps": sum(_sleeps_s(plan, each) for each in plan.all_agents),
         "retries": sum(_retries_s(plan, each) for each in plan.all_agents),
+        "pauses after aborts": _pauses_s(plan),
         "callbacks": _callbacks_s(plan),
         "idle watermark": idle_s,
         "wall-clock timers": wall_s,
@@ -161,22 +164,37 @@ def _sleeps_s(plan: Plan, agent: Agent) -> float:
     return agent.set_up_s + sleeps * plan.sleep_share * max(SLEEPS_S) + hangs * max(TIMEOUTS_S)
 
 
-def _retries_s(plan: Plan, agent: Agent) -> float:
-    """Return the time of an agent's failed attempts and of their backoff (error-handling.md)."""
-    settings, ids, total_s = DEFAULTS | plan.settings, _item_ids(plan, agent), 0.0
-    timeouts_s = {Error.HANG: settings["record_timeout_s"], Error.TIMEOUT: max(TIMEOUTS_S)}
+def _iter_failures(plan: Plan, agent: Agent) -> Iterator[tuple[Error, int, int]]:
+    """Yield each failing record's error, its own attempts, and all attempts that it fails."""
+    ids = _item_ids(plan, agent)
     attempts_max = {"retry": agent.retries_max + 1, "dead_letter": 1, "skip": 1}
     # Records that fail together are retried in halves, until the failing record is alone.
     is_alone = agent.is_ordered and agent.style not in (*LIST_STYLES, Style.AHEAD_BATCH)
     for failure in filter(None, (failure_of(agent, each) for each in ids)):
         attempts = min(failure.times, attempts_max.get(agent.on_error, failure.times))
         halvings = 0 if is_alone else ceil(log2(len(ids)))
-        failed = min(failure.times, attempts + halvings)
+        yield failure.error, attempts, min(failure.times, attempts + halvings)
+
+
+def _retries_s(plan: Plan, agent: Agent) -> float:
+    """Return the time of an agent's failed attempts and of their backoff (error-handling.md)."""
+    settings = DEFAULTS | plan.settings
+    timeouts_s = {Error.HANG: settings["record_timeout_s"], Error.TIMEOUT: max(TIMEOUTS_S)}
+    total_s = 0.0
+    for error, attempts, failed in _iter_failures(plan, agent):
         # An agent starts again after each exception.
-        total_s += failed * (timeouts_s.get(failure.error, 0) + agent.set_up_s)
+        total_s += failed * (timeouts_s.get(error, 0) + agent.set_up_s)
         backoffs_s = (settings["retry_backoff_ms"] / 1000 * 2**each for each in range(attempts))
         total_s += sum(min(each, BACKOFF_S_MAX) for each in backoffs_s)
     return total_s
+
+
+def _pauses_s(plan: Plan) -> float:
+    """Return the pauses if each failed attempt aborts a transaction that has had one record."""
+    sleeps_s = sum(_sleeps_s(plan, each) - each.set_up_s for each in plan.all_agents)
+    pause_s = min(BACKOFF_S_MAX, PAUSE_PER_ABORTED * sleeps_s / max(1, len(plan.records)))
+    failures = [each for agent in plan.all_agents for each in _iter_failures(plan, agent)]
+    return pause_s * sum(failed for *_, failed in failures)
 
 
 def _callbacks_s(plan: Plan) -> float:
