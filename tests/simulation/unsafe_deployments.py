@@ -16,7 +16,7 @@ from onceflow.engine.commit import blocking_transaction_calls
 from onceflow.simulation.runner import temporary_run_directory
 from onceflow.simulation.simulation import Simulation
 from onceflow.simulation.sinks import SimulatedDatabase, SimulatedOutboxSink
-from simulation.advice.shop import Shop, balances, topic
+from simulation.advice.shop import Shop, balances, get_record_key, topic
 
 
 def grouped(app, name="amount"):
@@ -323,6 +323,57 @@ def a_key_that_was_described_under_another_python_is_no_change(shop):
     assert list_kinds(plan(shop, code=1)) == ["partitioning_changed"]
 
 
+def deduplicated(app):
+    balance = app.Table("balance", default=int)
+    totals = topic(app, "totals")
+
+    @app.agent(topic(app, "payments"), name="payments")
+    async def book(stream):
+        async for card, cents in stream.deduplicate(identify, within=600).items():
+            balance[card] += cents
+            await totals.send(key=card, value=balance[card])
+
+
+def identify(cents):
+    return f"{get_record_key(cents)} {cents}"
+
+
+def stored_ids_are_no_change(shop):
+    """A worker that holds ids describes its program again when it takes further partitions."""
+    shop.deploy(deduplicated, group_protocol="consumer")
+    shop.start()
+    second = shop.start(shop.add_machine())
+    shop.expect_exact()
+    shop.stop(second)
+    shop.expect_exact()
+    shop.start(second)
+    shop.expect_exact()
+    assert second.process is not None, second.exits
+
+
+def the_topics_of_a_deduplication_are_added_and_removed(shop):
+    shop.work()
+    shop.deploy(deduplicated)
+    assert list_kinds(plan(shop)) == ["topic_added"] * 2
+    shop.work()
+    shop.deploy(balances, ignore_diagnostics=["state_abandoned"])
+    assert list_kinds(plan(shop)) == ["internal_topic_removed"] * 2
+
+
+def a_stored_program_may_lack_the_topics_of_a_deduplication(shop):
+    def store(manifest):
+        topics = {"payments": manifest.program.topics["payments"]}
+        return real(replace(manifest, program=replace(manifest.program, topics=topics)))
+
+    real = blocking_transaction_calls.build_manifest_record
+    shop._patch.setattr(blocking_transaction_calls, "build_manifest_record", store)
+    shop.deploy(deduplicated)
+    shop.start()
+    assert plan(shop)["changes"] == []
+    shop.deploy(balances, ignore_diagnostics=["state_abandoned"])
+    assert list_kinds(plan(shop, code=1)) == ["internal_topic_removed"] * 2
+
+
 def hourly(app, **time):
     hours = app.Table("hours", default=int).tumbling(3600, grace=60)
 
@@ -615,6 +666,9 @@ SCENARIOS = {
         a_restore_with_the_new_code_hides_no_change,
         a_manifest_of_an_earlier_release_still_gives_a_plan,
         a_key_that_was_described_under_another_python_is_no_change,
+        stored_ids_are_no_change,
+        the_topics_of_a_deduplication_are_added_and_removed,
+        a_stored_program_may_lack_the_topics_of_a_deduplication,
         another_event_time_is_refused_until_it_is_accepted,
         new_windows_do_not_inherit_a_watermark_in_another_time,
         added_windows_with_their_own_time_start_empty,

@@ -200,7 +200,9 @@ RULES: Final[Mapping[ChangeKind, Rule]] = {
         "The stored state is kept. If the function gives it another meaning, rebuild its tables.",
     ),
     ChangeKind.TOPIC_ADDED: Rule(
-        Method.STOP_AND_START, "Add an input topic, a group_by() or a join", _SPLIT
+        Method.STOP_AND_START,
+        "Add an input topic, a group_by(), a join, or a deduplicate() that repartitions",
+        _SPLIT,
     ),
     ChangeKind.INPUT_REMOVED: Rule(Method.STOP_AND_START, "Remove an input topic", _SPLIT),
     ChangeKind.TWO_PHASE_SINK_REMOVED: Rule(
@@ -242,8 +244,8 @@ RULES: Final[Mapping[ChangeKind, Rule]] = {
     ),
     ChangeKind.INTERNAL_TOPIC_REMOVED: Rule(
         Method.DRAIN_FIRST,
-        'Remove or rename a group_by(), a join, an agent with in_order="key", or a topic that the '
-        "application both writes and reads",
+        "Remove or rename a group_by(), a join, a deduplicate() that repartitions, an agent with "
+        'in_order="key", or a topic that the application both writes and reads',
         "The records on their way through the topic would never be processed. A part that keeps "
         "its name, and its agent's, needs no drain.",
         _LEFT_BEHIND,

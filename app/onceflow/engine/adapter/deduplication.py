@@ -34,9 +34,9 @@ from onceflow.engine.adapter.repartition import (
 )
 from onceflow.engine.adapter.topic import Topic
 from onceflow.engine.clients.topic_creation import (
+    BY_ID_SUFFIX,
     DEDUPLICATED_SUFFIX,
     REPARTITION_CONFIG,
-    REPARTITION_SUFFIX,
     clear_declared_partition_counts,
 )
 from onceflow.engine.execution.original_topics import declare_original_topic
@@ -144,7 +144,7 @@ def _declare_topics(table: DeduplicationTable, source: Any) -> DeduplicationTopi
     app, prefix = source.app, f"{source.app.conf.id}-{table.name.removesuffix('-deduplicate')}"
     internal = {"internal": True, "config": REPARTITION_CONFIG}
     by_id = app.topic(
-        f"{prefix}-deduplicate-in{REPARTITION_SUFFIX}",
+        f"{prefix}{BY_ID_SUFFIX}",
         key_type=bytes,
         value_type=bytes,
         key_serializer="raw",

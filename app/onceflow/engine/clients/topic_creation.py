@@ -48,6 +48,7 @@ log = EventLogger(__name__)
 
 COMPACTION_LAG_CONFIG = "min.compaction.lag.ms"
 REPARTITION_SUFFIX = "-repartition"
+BY_ID_SUFFIX = f"-deduplicate-in{REPARTITION_SUFFIX}"
 DEDUPLICATED_SUFFIX = f"-deduplicate-out{REPARTITION_SUFFIX}"
 PAIRS_SUFFIX = "-pairs"
 ROWS_SUFFIX = "-rows"

@@ -43,7 +43,11 @@ from onceflow.decisions.upgrade.table_manifest import (
     TableUsage,
     TopicUse,
 )
-from onceflow.engine.clients.topic_creation import REPARTITION_SUFFIX
+from onceflow.engine.clients.topic_creation import (
+    BY_ID_SUFFIX,
+    DEDUPLICATED_SUFFIX,
+    REPARTITION_SUFFIX,
+)
 from onceflow.engine.metadata import kinds
 from onceflow.engine.metadata.upgrade_records import (
     describe_stored_tables,
@@ -142,6 +146,11 @@ class DeploymentReview:
             for topic in self.running.repartition_topics
             if any(topic.removeprefix(f"{self.app_id}-").startswith(f"{e}-") for e in removed)
         }
+        # A stored program may lack the two topics of a deduplicate() that repartitions.
+        for topic in self.running.repartition_topics:
+            if topic.endswith(BY_ID_SUFFIX):
+                unique = topic.removesuffix(BY_ID_SUFFIX) + DEDUPLICATED_SUFFIX
+                topics |= dict.fromkeys((topic, unique), TopicUse.INTERNAL)
         return replace(stored, topics=topics | stored.topics)
 
     @cached_property

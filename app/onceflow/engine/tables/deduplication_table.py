@@ -177,6 +177,10 @@ class DeduplicationTable(Table[bytes, int]):
         self.field_orders = IdFieldOrders(name, stages.metadata)
         self._duplicate_count = 0
 
+    def __bool__(self) -> bool:
+        """Return True even without ids, so ``if agent.deduplication`` depends only on the code."""
+        return True
+
     @property
     def can_have_late_records(self) -> bool:
         """True, because a record that is older than the stored ids cannot be checked."""

@@ -15,7 +15,11 @@ from typing import Any, Final, NamedTuple, cast
 
 from onceflow.decisions.dataflow import AGENT, CALLBACK, Access, find_transitive_closure
 from onceflow.engine.adapter.joins import find_declared_topic
-from onceflow.engine.clients.topic_creation import DEDUPLICATED_SUFFIX, REPARTITION_SUFFIX
+from onceflow.engine.clients.topic_creation import (
+    BY_ID_SUFFIX,
+    DEDUPLICATED_SUFFIX,
+    REPARTITION_SUFFIX,
+)
 from onceflow.engine.runtime.runtime import EngineRuntime
 from onceflow.engine.stores.table_base import StoredTable
 from onceflow.engine.topology.agent_inspection import get_topic_names
@@ -106,7 +110,7 @@ def _describe_topic(runtime: EngineRuntime, name: str) -> TableInput:
     # Deduplication returns each record to the partition that it came from.
     while name.endswith(DEDUPLICATED_SUFFIX) and name in graph.origins:
         name = min(graph.origins[name])
-        if name.endswith(f"-deduplicate-in{REPARTITION_SUFFIX}"):
+        if name.endswith(BY_ID_SUFFIX):
             name = min(graph.origins[name])
     is_grouped = name.endswith(tuple(each + REPARTITION_SUFFIX for each in graph.groupings))
     return TableInput(name, find_declared_topic(runtime.app, name), is_grouped)
