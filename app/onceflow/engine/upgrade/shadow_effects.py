@@ -40,18 +40,69 @@ def may_depend_on(agent: Any, table: str, carried: Collection[str], *, is_sender
     reached = (each for function in functions for each in find_reachable_objects(function, ()))
     if table not in names.values() or any(unwrap_table(e) is tables[table] for e in reached):
         return True
-    flow = _NameFlow(names, inspect.unwrap(agent.fun).__code__.co_varnames, is_sender=is_sender)
+    local = inspect.unwrap(agent.fun).__code__.co_varnames
+    entries = _find_entry_variables(tree, names).intersection(local)
+    flow = _NameFlow(names, local, entries, is_sender=is_sender)
     return table in map(names.get, flow.find_effective_names(tree))
+
+
+def _find_entry_variables(tree: ast.AST, carried: Collection[str]) -> set[str]:
+    """Return the variables that never hold anything but an entry of a carried table."""
+    found = set[str]()
+    others = set[str | None]()
+    known = set[ast.AST]()
+    for node in ast.walk(tree):  # A statement comes before its targets.
+        match node:
+            case ast.Assign([ast.Name(name) as target], value) if _is_entry(value, carried):
+                found.add(name)
+                known.add(target)
+            case ast.AugAssign(target):
+                known.add(target)
+            case ast.Name(name, ast.Store()) if node not in known:
+                others.add(name)
+            case ast.arg(name) | ast.ExceptHandler(name=name) | ast.MatchAs(name=name):
+                others.add(name)
+            case _:
+                pass
+    return found - others
+
+
+def _is_entry(node: ast.expr, carried: Collection[str]) -> bool:
+    match node:
+        case ast.Subscript(ast.Name(name)):
+            return name in carried
+        case ast.Call(ast.Attribute(ast.Name(name), "get" | "setdefault"), [_, *default], []):
+            # A default with a variable may be an object that shadow mode keeps.
+            return name in carried and not any(map(_find_names, default))
+        case _:
+            return False
+
+
+def _find_names(node: ast.AST) -> set[str]:
+    return {each.id for each in ast.walk(node) if isinstance(each, ast.Name)}
+
+
+def _get_root_name(node: ast.expr) -> str | None:
+    """Return the variable of which an expression is an entry or a member, or which it is."""
+    while isinstance(node, ast.Subscript | ast.Attribute):
+        node = node.value
+    return node.id if isinstance(node, ast.Name) else None
 
 
 class _NameFlow:
     """Follows values through the local variables of a function, in any order of its statements."""
 
     def __init__(
-        self, carried: Collection[str], local: Collection[str], *, is_sender: bool
+        self,
+        carried: Collection[str],
+        local: Collection[str],
+        entries: Collection[str],
+        *,
+        is_sender: bool,
     ) -> None:
         self._carried = carried
         self._local = local
+        self._entries = entries
         self._is_sender = is_sender
         self._effective: set[str] = set()
         self._sources: dict[str, set[str]] = {}
@@ -66,20 +117,38 @@ class _NameFlow:
     def _visit(self, node: ast.AST) -> None:
         match node:
             case ast.stmt() if self._is_discarded(node):
-                return
+                for name in filter(None, map(self._find_changed_entry, ast.walk(node))):
+                    self._sources.setdefault(name, set()).update(_find_names(node))
             case ast.Assign([ast.Name(name)], value) if name in self._local and self._is_pure(
                 value
             ):
-                used = {each.id for each in ast.walk(value) if isinstance(each, ast.Name)}
-                self._sources.setdefault(name, set()).update(used)
+                self._sources.setdefault(name, set()).update(_find_names(value))
             case ast.Name(name):
                 self._effective.add(name)
             case _:
                 for child in ast.iter_child_nodes(node):
                     self._visit(child)
 
+    def _find_changed_entry(self, node: ast.AST) -> str | None:
+        """Return the variable with a carried entry that a statement changes, if it does no more."""
+        match node:
+            case ast.Assign([ast.Name()]):
+                return None
+            case ast.AugAssign(target, value=value) | ast.Assign([target], value):
+                parts = [value]
+            case ast.Delete([target]):
+                parts = []
+            case ast.Expr(ast.Call(ast.Attribute() as target, arguments, keywords)):
+                parts = [*arguments, *[each.value for each in keywords]]
+            case _:
+                return None
+        name = _get_root_name(target)
+        return name if name in self._entries and all(map(self._is_pure, [target, *parts])) else None
+
     def _is_discarded(self, node: ast.stmt) -> bool:
         match node:
+            case _ if self._find_changed_entry(node):
+                return True
             case ast.Expr(ast.Yield() | ast.Await(ast.Call(ast.Attribute(attr="send")))):
                 return not self._is_sender
             case ast.AugAssign(target) | ast.Assign([target]) | ast.Delete([target]):
@@ -93,9 +162,7 @@ class _NameFlow:
 
     def _is_carried(self, node: ast.expr) -> bool:
         """Return whether an expression is a carried table, or an entry or member of one."""
-        while isinstance(node, ast.Subscript | ast.Attribute):
-            node = node.value
-        return isinstance(node, ast.Name) and node.id in self._carried
+        return _get_root_name(node) in self._carried
 
     def _is_pure(self, node: ast.expr) -> bool:
         return not any(map(self._has_effect, ast.walk(node)))
