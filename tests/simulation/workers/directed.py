@@ -29,6 +29,7 @@ from onceflow.simulation.sinks import SimulatedDatabase, SimulatedTwoPhaseSink
 from onceflow.simulation.worker import SimulatedWorker, WorkerUnavailable
 from simulation.workers.capacities import SHORT_TURNS, override_capacities
 from simulation.workers.directed_upgrades import (
+    chained_windows_close_in_the_cutover,
     cutover_while_copy_is_held_back,
     cutover_with_incomplete_lists,
     outer_join_renamed_and_rebuilt,
@@ -666,7 +667,7 @@ SCENARIOS = {
         *(rollback_after_tombstones_expired, worker_learns_of_cutover_late),
         *(takeover_of_due_timers, timers_fall_due_after_the_report),
         *(cutover_while_copy_is_held_back, outer_join_renamed_and_rebuilt),
-        cutover_with_incomplete_lists,
+        *(cutover_with_incomplete_lists, chained_windows_close_in_the_cutover),
         *(rebuild_past_a_failed_call, abort_under_backpressure, turn_of_a_blocked_partition),
         *(takeover_cancelled_while_reading_the_role, slow_reader_next_to_a_failing_record),
     )

@@ -320,6 +320,74 @@ def takeover_of_due_timers(simulation: Simulation) -> None:
     _cut_over_to_slow_workers(simulation, is_taken_over=True)
 
 
+def _rolling_up_app(version: int) -> Any:
+    """Return an application that sums its input in three windows, with topics between them.
+
+    Version 2 has a longer grace period, so it closes its first windows only during the cutover.
+    """
+    flags = {"upgrade_from": APP_ID, "rebuild": ["tens", "minutes", "hours"]} if version > 1 else {}
+    app = onceflow.App(APP_ID, version=version, topic_partitions=1, **flags)
+    of_tens = app.topic(f"tens-{version}", key_type=str)
+    of_minutes = app.topic(f"minutes-{version}", key_type=str)
+    out = app.topic("out")
+
+    async def send_ten(key: Any, total: int) -> None:
+        await of_tens.send(key=key[0], value=total)
+
+    async def send_minute(key: Any, total: int) -> None:
+        await of_minutes.send(key=key[0], value=total)
+
+    async def send_hour(key: Any, total: int) -> None:
+        await out.send(value=[key[0], total])
+
+    tens = app.Table("tens", default=int, on_window_close=send_ten)
+    tens = tens.tumbling(10, grace=0 if version == 1 else 1000)
+    minutes = app.Table("minutes", default=int, on_window_close=send_minute).tumbling(60, grace=0)
+    hours = app.Table("hours", default=int, on_window_close=send_hour).tumbling(3600, grace=0)
+
+    @app.agent(app.topic("a", key_type=str))
+    async def add_to_tens(stream):
+        async for key, amount in stream.items():
+            tens[key] += amount
+
+    @app.agent(of_tens)
+    async def add_to_minutes(stream):
+        async for key, amount in stream.items():
+            minutes[key] += amount
+
+    @app.agent(of_minutes)
+    async def add_to_hours(stream):
+        async for key, amount in stream.items():
+            hours[key] += amount
+
+    return app
+
+
+def chained_windows_close_in_the_cutover(simulation: Simulation) -> None:
+    """The results of the windows that a ready standby closes are not late for its next windows."""
+    kafka = simulation.kafka
+    start_s = int(START_WALL_S - HISTORICAL_AGE_S) // 3600 * 3600 - 3 * 3600
+    for topic in ("a", "tens-1", "tens-2", "minutes-1", "minutes-2", "out"):
+        kafka.create_topic(topic, 1)
+
+    def append(amount: int, at_s: int, key: bytes = b"paid") -> None:
+        kafka.append("a", key, b"%d" % amount, timestamp_ms=(start_s + at_s) * 1000)
+
+    append(1, 0)
+    append(2, 70)
+    append(4, 200)
+    simulation.add_worker(partial(_rolling_up_app, 1)).start()
+    simulation.sleep(5)
+    simulation.add_worker(partial(_rolling_up_app, 2)).start()
+    _switch(simulation, cut_over, _rolling_up_app)
+    for at_s in (4000, 6000, 8000):
+        append(0, at_s, b"later")
+    simulation.wait_until(partial(kafka.records, "out"), PATIENCE_S)
+    totals = [tuple(json.loads(each.value)) for each in kafka.records("out")]
+    for problem in compare("total", totals, [("paid", 7)]):
+        simulation.report_problem(*problem)
+
+
 def _plan(agent: Agent, topics: str, version: Version) -> Plan:
     """Return a plan with a record for each letter of ``topics``, and a cutover in their middle."""
     start_ms = int(START_WALL_S - HISTORICAL_AGE_S) * 1000

@@ -29,6 +29,8 @@ class StageGraph:
         holds: The holds of the stages that need one.
         spare_ms: The part of each stage's tolerance that the results of other stages leave unused.
         writers: Maps stages to those whose callbacks reach them without a topic, also indirectly.
+        senders: Maps stages to those outside their cycle whose results reach them through a topic,
+            also indirectly.
         emitting: The stages that another one waits for.
         receiving: The stages that wait for another one.
         cycles: The stages of each cycle in which the order of results matters.
@@ -56,6 +58,11 @@ class StageGraph:
             for name, direct in self._callers.items()
             if direct
         }
+        self.senders = {
+            name: find_transitive_closure(self._find_nearest_senders(name, cycles[name]), before)
+            - cycles[name]
+            for name in timings
+        }
         self.holds: dict[str, WatermarkHold] = {}
         self._firing_orders: dict[tuple[str, ...], list[str]] = {}
         self.spare_ms: dict[str, int] = {}
@@ -78,6 +85,12 @@ class StageGraph:
         written = self.flow.downstream_tables[name] - self.timings.keys()
         users = [each for table in written for each in self.flow.get_processors(Access.USES, table)]
         return not self.timings[name].is_timer and bool(self._get_read_topics(users))
+
+    def _find_nearest_senders(self, name: str, cycle: set[str]) -> set[str]:
+        """Return the stages that send to a stage, its cycle, its writers or its readers."""
+        members = cycle.union([name], self.writers.get(name, ()))
+        looked_up = self._get_read_topics(self.flow.get_processors(Access.USES, name))
+        return {*self._find_senders(looked_up.union(*map(self._get_inputs, members)))} - {name}
 
     def _add_hold(self, name: str, leads_ms: Mapping[str, int]) -> None:
         own = self.timings[name]

@@ -13,7 +13,8 @@ The cutover has four steps. Each step changes the roles of both versions in one 
    the end. Its final offsets are the *cutover offsets*. The step ends when the new version has
    reached these offsets and has read its own internal topics.
 3. Old DRAINING, new READY. The new version closes the windows that the old version has closed. It
-   then processes the resulting records in its internal topics.
+   then processes the resulting records in its internal topics. A table that gets such records must
+   stay open until then, so a chain takes one round per link; see `UpgradeRole.unsettled`.
 4. Old INACTIVE, new ACTIVE. The old version reads nothing.
 
 Shadow mode applies to the whole application. A worker changes its stage only between two
@@ -58,11 +59,13 @@ class UpgradeRole(NamedTuple):
         other: The application id of the other version, or "" if there has never been another
             version.
         number: A counter that increases whenever either version changes its role.
+        unsettled: In the stage READY, the tables whose results may not all be processed yet.
     """
 
     stage: UpgradeStage = UpgradeStage.ACTIVE
     other: str = ""
     number: int = 0
+    unsettled: tuple[str, ...] = ()
 
 
 STANDALONE_ROLE: Final = UpgradeRole()

@@ -63,6 +63,7 @@ def write_roles(
     roles: Mapping[str, UpgradeRole],
     stages: Mapping[str, UpgradeStage],
     metadata: Mapping[str, Iterable[MetadataRecord]] | None = None,
+    unsettled: tuple[str, ...] = (),
 ) -> None:
     """Change the roles of both versions of a blue/green upgrade in one transaction.
 
@@ -74,6 +75,7 @@ def write_roles(
         stages: The stage of each new role, such as active or inactive, by application id.
         metadata: Additional metadata records for each version. They are written before the
             version's role, so a reader that sees the role also sees these records.
+        unsettled: The `UpgradeRole.unsettled` of the new roles.
     """
     number = max(role.number for role in roles.values()) + 1
     names = sorted(stages)
@@ -82,6 +84,6 @@ def write_roles(
         for name, other in zip(names, reversed(names), strict=True)
         for record in (
             *(metadata or {}).get(name, ()),
-            kinds.ROLE.encode(None, UpgradeRole(stages[name], other, number)),
+            kinds.ROLE.encode(None, UpgradeRole(stages[name], other, number, unsettled)),
         )
     )

@@ -293,7 +293,12 @@ class UpgradeState:
         return topic in self._repartition_topics or topic in self.intermediate_topics
 
     def cap_watermark_ms(
-        self, table: str, place: tuple[int, int], windows: Windows, watermark_ms: int | None
+        self,
+        table: str,
+        place: tuple[int, int],
+        windows: Windows,
+        watermark_ms: int | None,
+        senders: Collection[str] = (),
     ) -> int | None:
         """Limit a watermark, so that a standby closes no windows ahead of the active version.
 
@@ -306,6 +311,7 @@ class UpgradeState:
             place: The partition number and the table's partition count.
             windows: The table's window settings.
             watermark_ms: The watermark of the table's input, or None if it is unknown.
+            senders: The tables whose results reach this one through a topic.
         """
         stage = self.role.stage
         if stage not in SHADOW_STAGES:
@@ -319,8 +325,8 @@ class UpgradeState:
         if table not in self.closed or self.plan.is_retimed(table):
             return watermark_ms
         limit_ms = self.closed[table].watermark_limit_ms(*place, windows)
-        if stage is UpgradeStage.READY:  # no on-time record can still arrive
-            return max_ignoring_none(limit_ms)
+        if stage is UpgradeStage.READY and not any(e in senders for e in self.role.unsettled):
+            return max_ignoring_none(limit_ms)  # No on-time record can still arrive.
         return None if watermark_ms is None or limit_ms is None else min(watermark_ms, limit_ms)
 
 

@@ -149,6 +149,7 @@ class WorkerUpgradeReport(NamedTuple):
         is_done: Whether the worker has completed the work that this role requires.
         between: The topics through which the application sends records only to itself.
         closed: Maps each table to how far its windows are closed.
+        waiting: The tables that stay behind the other version because of `UpgradeRole.unsettled`.
     """
 
     incarnation: str
@@ -156,6 +157,7 @@ class WorkerUpgradeReport(NamedTuple):
     is_done: bool
     between: tuple[str, ...] = ()
     closed: Mapping[str, WindowClosingProgress] = {}
+    waiting: tuple[str, ...] = ()
 
 
 class AppVersionInfo(NamedTuple):

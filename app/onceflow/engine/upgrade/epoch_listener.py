@@ -21,6 +21,7 @@ from onceflow.engine.metadata.upgrade_records import put_worker_report
 from onceflow.engine.metadata.values import WorkerUpgradeReport
 from onceflow.engine.output.oversized_records import RecordTooLarge, find_size_errors
 from onceflow.engine.stores.changelog_flush import produce_record_with_retry
+from onceflow.engine.watermarks.stage_waits import iter_waiting_tables
 from onceflow.errors import ConfigError, StaleAttempt, Unreachable
 from onceflow.ids import Offset, Partition
 
@@ -238,12 +239,15 @@ class ShadowEpochListener(EpochListener):
 
     def build_progress_report(self) -> WorkerUpgradeReport:
         """Build the report that shows this worker's progress in a blue/green upgrade."""
-        upgrade, closed = self._upgrade, self.tasks.watermarks.get_window_closing_progress()
+        upgrade, watermarks = self._upgrade, self.tasks.watermarks
+        closed = watermarks.get_window_closing_progress()
+        tasks = watermarks.tasks_with_watermarks()
+        waiting = sorted({name for each in tasks for name in iter_waiting_tables(watermarks, each)})
         between = sorted(self.context.topology.repartition_topics | upgrade.intermediate_topics)
         upgrade.waiting_for = self.list_cutover_blockers()
         number, is_done = upgrade.role.number, not upgrade.waiting_for
         return WorkerUpgradeReport(
-            self.context.incarnation, number, is_done, tuple(between), closed
+            self.context.incarnation, number, is_done, tuple(between), closed, tuple(waiting)
         )
 
     def has_uncopied_changelog_records(self) -> bool:

@@ -38,6 +38,10 @@ class StageView(Protocol):
 
     def feeding_topics(self, table: StateSource, task: Task) -> FeedingTopics: ...
 
+    def compute_table_watermark_ms(
+        self, table: StateSource, task: Task, watermarks: WatermarkState
+    ) -> int | None: ...
+
 
 def _iter_writers(view: StageView, table: StateSource, task: Task) -> Iterator[StateSource]:
     if names := view.stages.graph.writers.get(table.name):
@@ -93,8 +97,9 @@ def derive_table_watermark_ms(
     """Return a table's watermark when its input topics are at ``input_ms``.
 
     The standby of a blue/green upgrade closes no window ahead of the active version. Once it is
-    ready for the cutover, its watermark is exactly that limit, even if its input is behind. A table
-    that the active version lacks is limited only by its writers. None means that nothing may close.
+    ready for the cutover, its watermark is exactly that limit, even if its input is behind, as
+    soon as the results of earlier stages have arrived. A table that the active version lacks is
+    limited only by its writers. None means that nothing may close.
     """
     upgrade, stages = view.context.upgrade, view.stages
     at_ms = stages.get_hold(table).apply(input_ms)
@@ -106,7 +111,18 @@ def derive_table_watermark_ms(
             limit_ms += stages.graph.timings[table.name].tolerance_ms
         at_ms = min_watermark([at_ms, limit_ms])
     place = task.id.number, table.partition_count
-    return upgrade.cap_watermark_ms(table.name, place, get_window_timing(table), at_ms)
+    senders = stages.graph.senders.get(table.name, ())
+    return upgrade.cap_watermark_ms(table.name, place, get_window_timing(table), at_ms, senders)
+
+
+def iter_waiting_tables(view: StageView, task: Task) -> Iterator[str]:
+    """Yield the tables that stay behind the active version until their senders have settled."""
+    upgrade, watermarks = view.context.upgrade, task.pending or task.watermarks
+    for table, _ in view.event_time_tables(task) if upgrade.role.unsettled else ():
+        at_ms = view.compute_table_watermark_ms(table, task, watermarks)
+        place = task.id.number, table.partition_count
+        if at_ms != upgrade.cap_watermark_ms(table.name, place, get_window_timing(table), at_ms):
+            yield table.name
 
 
 def find_topics_ahead_of_results(view: StageView, task: Task, pending: WatermarkState) -> set[str]:

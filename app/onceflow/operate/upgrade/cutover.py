@@ -360,6 +360,7 @@ class CutoverExecutor:
         active: UpgradeStage,
         standby: UpgradeStage,
         metadata: Mapping[str, Iterable[MetadataRecord]] | None = None,
+        unsettled: tuple[str, ...] = (),
     ) -> None:
         """Write the next upgrade stage of the active version and of the standby to Kafka.
 
@@ -370,7 +371,7 @@ class CutoverExecutor:
         stages = {self._versions.active: active, self._versions.standby: standby}
         # Each change gets a new role number, which workers acknowledge in their status reports.
         roles = {self._versions.active: UpgradeRole(number=self._role_number)}
-        await asyncio.to_thread(write_roles, self._writer, roles, stages, metadata)
+        await asyncio.to_thread(write_roles, self._writer, roles, stages, metadata, unsettled)
         self._role_number += 1
 
     def _build_allow_external_calls_records(
@@ -494,13 +495,27 @@ class CutoverExecutor:
             await self._assign_roles(UpgradeStage.ACTIVE, UpgradeStage.SHADOW)
             self._report("Output was resumed, because a window boundary was missed. Trying again.")
             return False
-        await self._assign_roles(UpgradeStage.DRAINING, UpgradeStage.READY)
-        progress = await self._wait_until_stopped()
+        progress = await self._close_standby_windows(progress.standby.plan or ShadowPlan())
         await self._check_risks(progress, is_paused=True)
         await self._assign_roles(
             UpgradeStage.INACTIVE, UpgradeStage.ACTIVE, await self._build_handover_records(progress)
         )
         return True
+
+    async def _close_standby_windows(self, plan: ShadowPlan) -> Progress:
+        """Let the standby close what the active version has closed, earlier tables first."""
+        unsettled = {*plan.computed}
+        while True:
+            names = tuple(sorted(unsettled))
+            await self._assign_roles(UpgradeStage.DRAINING, UpgradeStage.READY, unsettled=names)
+            progress = await self._wait_until_stopped()
+            reports = [
+                e for e in progress.standby.reports.values() if e.number == self._role_number
+            ]
+            if not (waiting := {name for each in reports for name in each.waiting}):
+                return progress
+            # If only waiting tables are left, they wait for each other, and must close together.
+            unsettled = set[str]() if unsettled <= waiting else unsettled & waiting
 
     async def _wait_until_stopped(self) -> Progress:
         """Wait until the active version and the standby have stopped at the same input offsets.
