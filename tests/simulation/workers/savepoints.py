@@ -277,6 +277,8 @@ class Run(rescales.Run):
         elif self.database.list_in_doubt() and "in doubt" in message.replace("-", " "):
             self.start_workers()
             self.stop_workers()
+        elif stale := re.findall(r"[\w-]+-added-changelog", message):
+            self.kafka.delete_topic(stale[0])
         elif was_open and "transaction" in message:
             self.wait_for(self.kafka.has_open_transactions)
         else:
