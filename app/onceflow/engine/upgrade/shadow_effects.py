@@ -9,7 +9,7 @@ from __future__ import annotations
 import ast
 import inspect
 import textwrap
-from collections.abc import Collection
+from collections.abc import Collection, Iterator, Mapping
 from typing import Any, Final
 
 from onceflow.engine.topology.agent_inspection import unwrap_table
@@ -40,16 +40,54 @@ def may_depend_on(agent: Any, table: str, carried: Collection[str], *, is_sender
     reached = (each for function in functions for each in find_reachable_objects(function, ()))
     if table not in names.values() or any(unwrap_table(e) is tables[table] for e in reached):
         return True
-    local = inspect.unwrap(agent.fun).__code__.co_varnames
+    local = {*inspect.unwrap(agent.fun).__code__.co_varnames} - _find_bound_names(tree)
+    local |= _rename_reused_variables(tree, local)
     entries = _find_entry_variables(tree, names).intersection(local)
     flow = _NameFlow(names, local, entries, is_sender=is_sender)
     return table in map(names.get, flow.find_effective_names(tree))
 
 
+def _find_bound_names(tree: ast.AST) -> set[str | None]:
+    """Return the names that parameters, handlers and patterns bind."""
+    binders = (e for e in ast.walk(tree) if isinstance(e, ast.ExceptHandler | ast.MatchAs))
+    return {e.name for e in binders} | {e.arg for e in ast.walk(tree) if isinstance(e, ast.arg)}
+
+
+def _rename_reused_variables(tree: ast.Module, local: Collection[str]) -> set[str]:
+    """Give each assignment a variable of its own, if each use sees just one; return the names."""
+    origins = dict(_iter_origins(tree.body, {}))
+    mixed = {use.id for use, origin in origins.items() if origin is None}
+    renamed = set[str]()
+    for use, origin in origins.items():
+        if origin is not None and use.id in local and use.id not in mixed:
+            use.id = f"{use.id} {origin.lineno}:{origin.col_offset}"
+            renamed.add(use.id)
+    return renamed
+
+
+def _iter_origins(
+    block: list[ast.stmt], known: Mapping[str, ast.stmt]
+) -> Iterator[tuple[ast.Name, ast.stmt | None]]:
+    """Yield each name with the only assignment that it sees. The last pair of a name counts."""
+    for statement in block:
+        uses = [each for each in ast.walk(statement) if isinstance(each, ast.Name)]
+        match statement:
+            case ast.Assign([ast.Name(name) as target]):
+                yield from ((each, known.get(each.id)) for each in uses)
+                yield target, statement
+                known = {**known, name: statement}
+            case _:
+                stored = {each.id for each in uses if not isinstance(each.ctx, ast.Load)}
+                known = {name: each for name, each in known.items() if name not in stored}
+                yield from ((each, known.get(each.id)) for each in uses)
+                for field in ("body", "orelse"):
+                    yield from _iter_origins(getattr(statement, field, []), known)
+
+
 def _find_entry_variables(tree: ast.AST, carried: Collection[str]) -> set[str]:
     """Return the variables that never hold anything but an entry of a carried table."""
     found = set[str]()
-    others = set[str | None]()
+    others = set[str]()
     known = set[ast.AST]()
     for node in ast.walk(tree):  # A statement comes before its targets.
         match node:
@@ -59,8 +97,6 @@ def _find_entry_variables(tree: ast.AST, carried: Collection[str]) -> set[str]:
             case ast.AugAssign(target):
                 known.add(target)
             case ast.Name(name, ast.Store()) if node not in known:
-                others.add(name)
-            case ast.arg(name) | ast.ExceptHandler(name=name) | ast.MatchAs(name=name):
                 others.add(name)
             case _:
                 pass

@@ -69,6 +69,30 @@ async def moves_an_entry(stream):
         entry.append(computed.pop(entry[0]))
 
 
+async def reuses_a_variable(stream):
+    async for key, cents in stream.items():
+        total = carried[key] + cents
+        carried[key] = total
+        if cents:
+            total = computed[key] + 1
+            computed[key] = total
+
+
+async def may_replace_a_variable(stream):
+    async for key, cents in stream.items():
+        total = carried[key]
+        if cents:
+            total = 0
+        computed[key] = total
+
+
+async def keeps_a_variable_for_the_next_record(stream):
+    total = 0
+    async for key in stream:
+        computed[key] = total
+        total = carried[key]
+
+
 @pytest.fixture
 def agents(monkeypatch):
     app = onceflow.App("shop", broker="onceflow://127.0.0.1:1")
@@ -77,11 +101,16 @@ def agents(monkeypatch):
     monkeypatch.setitem(globals(), "out", app.topic("out"))
     functions = [reports, multiplies, skips, writes_back, keeps_a_changed_entry]
     functions += [changes_either_entry, changes_a_kept_default, moves_an_entry]
+    functions += [reuses_a_variable, may_replace_a_variable, keeps_a_variable_for_the_next_record]
     return {e.__name__: app.agent(app.topic("in"), name=e.__name__)(e) for e in functions}
 
 
 @pytest.mark.parametrize(
-    ("is_sender", "harmless"), [(False, {"reports", "writes_back"}), (True, {"writes_back"})]
+    ("is_sender", "harmless"),
+    [
+        (False, {"reports", "writes_back", "reuses_a_variable"}),
+        (True, {"writes_back", "reuses_a_variable"}),
+    ],
 )
 def test_only_values_that_are_kept_count(agents, is_sender, harmless):
     assert harmless == {
