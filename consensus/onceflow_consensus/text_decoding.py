@@ -2,16 +2,7 @@
 
 from __future__ import annotations
 
-import codecs
-
-_BOM_ENCODINGS = (
-    (codecs.BOM_UTF8, "utf-8-sig"),
-    # Check UTF-32 first, because its little-endian BOM starts with that of UTF-16.
-    (codecs.BOM_UTF32_LE, "utf-32"),
-    (codecs.BOM_UTF32_BE, "utf-32"),
-    (codecs.BOM_UTF16_LE, "utf-16"),
-    (codecs.BOM_UTF16_BE, "utf-16"),
-)
+import json
 
 
 class EncodingError(ValueError):
@@ -19,21 +10,16 @@ class EncodingError(ValueError):
 
 
 def decode_text(data: bytes) -> str:
-    """Decode a file's content and normalise its line endings to line feeds.
-
-    The encoding is UTF-8 unless a byte-order mark specifies another.
-    """
-    encoding = next((name for mark, name in _BOM_ENCODINGS if data.startswith(mark)), "utf-8")
-    if encoding.startswith("utf-8") and b"\0" in data:
-        raise EncodingError(
-            "it contains NUL bytes and may be UTF-16 without a byte order mark; save it as UTF-8"
-        )
+    """Decode a file in UTF-8, UTF-16 or UTF-32, and normalise its line endings to line feeds."""
+    encoding = json.detect_encoding(data)
     try:
         text = data.decode(encoding)
     except UnicodeDecodeError as error:
-        line = data.count(b"\n", 0, error.start) + 1
+        line = error.object.count(b"\n", 0, error.start) + 1
         raise EncodingError(
             f"line {line} is not {encoding.removesuffix('-sig').upper()} ({error.reason}, byte "
-            f"0x{data[error.start]:02x}); save the file as UTF-8"
+            f"0x{error.object[error.start]:02x}); save the file as UTF-8"
         ) from error
+    if "\0" in text:
+        raise EncodingError("it contains NUL bytes, which are not text; save it as UTF-8")
     return text.replace("\r\n", "\n").replace("\r", "\n")

@@ -27,11 +27,14 @@ SAVED = {
     "marked UTF-8": lambda text: text.encode("utf-8-sig"),
     "Notepad's Unicode": lambda text: text.replace("\n", "\r\n").encode("utf-16"),
     "big-endian": lambda text: codecs.BOM_UTF16_BE + text.encode("utf-16-be"),
+    "UTF-16 without a mark": lambda text: text.encode("utf-16-le"),
+    "big-endian without a mark": lambda text: text.encode("utf-16-be"),
+    "UTF-32 without a mark": lambda text: text.encode("utf-32-le"),
     "UTF-32": lambda text: text.encode("utf-32"),
 }
 UNREADABLE = {
     "a code page": (lambda text: text.encode("cp1252"), "line 1 is not UTF-8"),
-    "UTF-16 without a mark": (lambda text: text.encode("utf-16-le"), "NUL bytes"),
+    "zeros after a crash": (lambda text: text.encode() + bytes(8), "NUL bytes"),
     "half a character": (lambda text: text.encode("utf-16")[:-1], "is not UTF-16"),
 }
 

@@ -1,8 +1,7 @@
 """Reads input lines, and extracts each record's key and timestamp.
 
-Lines come from a file, a pipe or the keyboard. The byte order mark determines the encoding; without
-one it is UTF-8. A thread reads input that is not a file, so that interactive input never blocks the
-event loop.
+Lines come from a file, a pipe or the keyboard. A thread reads input that is not a file, so that
+interactive input never blocks the event loop.
 """
 
 from __future__ import annotations
@@ -10,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import codecs
 import io
+import json
 import os
 import threading
 from collections.abc import AsyncGenerator, Callable, Iterator
@@ -25,15 +25,9 @@ from onceflow.serialization.json_parsing import encode_plain_json, read_json
 from onceflow.text_sanitizing import encode_utf8
 
 _CHUNK_BYTES = 1 << 16
+_HEAD_BYTES = 4
 _LINE_BYTES_MAX = 1 << 24
 """Maximum line length. Kafka would not accept a longer record."""
-
-_BYTE_ORDER_MARKS = (
-    (codecs.BOM_UTF8, "utf-8-sig"),
-    (codecs.BOM_UTF16_LE, "utf-16"),
-    (codecs.BOM_UTF16_BE, "utf-16"),
-)
-
 
 INVALID_BYTE_MARK = "\udcff"
 """The character that replaces undecodable input bytes, so that they can be detected later.
@@ -62,7 +56,8 @@ def read_line_batches(source: RawIOBase, name: str) -> Iterator[list[InputLine]]
     ``source`` must be unbuffered, so that a read returns as soon as bytes arrive. ``name``
     identifies it in error messages.
     """
-    chunk, encoding = _detect_encoding(source)
+    chunk = _read_head(source)
+    encoding = json.detect_encoding(chunk)
     decoder = codecs.getincrementaldecoder(encoding)(MARK_INVALID_BYTES)
     number, is_open = 0, True
     partial_line = io.StringIO()  # The unfinished line; concatenation would copy it each time.
@@ -86,8 +81,8 @@ def read_line_batches(source: RawIOBase, name: str) -> Iterator[list[InputLine]]
                 if batch:
                     yield batch
                 raise ConfigError(
-                    f"Line {number} of {name} is not valid {encoding.upper()}. The preceding "
-                    "lines were processed. Save the input as UTF-8."
+                    f"Line {number} of {name} is not valid {encoding.removesuffix('-sig').upper()}."
+                    " The preceding lines were processed. Save the input as UTF-8."
                 )
             line = text[:-1] if text[-1:] == "\r" else text
             if line.strip(" "):  # Tabs alone are columns without values.
@@ -97,15 +92,11 @@ def read_line_batches(source: RawIOBase, name: str) -> Iterator[list[InputLine]]
         chunk = source.read(_CHUNK_BYTES) if is_open else b""
 
 
-def _detect_encoding(source: RawIOBase) -> tuple[bytes, str]:
-    """Return the first bytes of a source, and its encoding."""
-    chunk = more = source.read(_CHUNK_BYTES) or b""
-    while more and any(mark != chunk and mark.startswith(chunk) for mark, _ in _BYTE_ORDER_MARKS):
-        more = source.read(1) or b""
-        chunk += more
-    return chunk, next(
-        (each for mark, each in _BYTE_ORDER_MARKS if chunk.startswith(mark)), "utf-8"
-    )
+def _read_head(source: RawIOBase) -> bytes:
+    head = b""
+    while len(head) < _HEAD_BYTES and b"\n" not in head and (more := source.read(_CHUNK_BYTES)):
+        head += more
+    return head
 
 
 def _open_input_file(open_file: Callable[[], FileIO], name: str) -> FileIO:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import codecs
 import gzip
 import io
-import re
+import json
 import shutil
 import zlib
 from collections.abc import Generator, Iterable, Iterator, Sequence
@@ -31,13 +31,6 @@ from onceflow.operate.state_import.parquet_rows import read_parquet_rows
 from onceflow.operate.state_import.scalar_parsing import CellFormat
 from onceflow.serialization.json_parsing import read_json_keeping_digits
 
-_ENCODINGS: Final = (
-    (rb"\xff\xfe\0\0|\0\0\xfe\xff", "utf-32"),
-    (rb"\xff\xfe|\xfe\xff", "utf-16"),
-    (rb"\xef\xbb\xbf", "utf-8"),
-    (rb"[^\0]\0[^\0]\0", "utf-16-le"),
-    (rb"\0[^\0]\0[^\0]", "utf-16-be"),
-)
 _OTHER_FORMATS: Final = {
     b"PK\x03\x04": "a ZIP archive or a spreadsheet",
     b"\xd0\xcf\x11\xe0": "a spreadsheet",
@@ -178,9 +171,9 @@ def _read_lines(path: Path, encoding: str) -> Iterator[tuple[int, str]]:
             if INVALID_BYTE_MARK in line:
                 raise RowError(
                     number,
-                    f"the text is not valid {encoding.upper()}; name its encoding, such as "
-                    "--encoding cp1252 for Excel in Western Europe and America. Export a binary "
-                    "column in hexadecimal, and add --bytes hex",
+                    f"the text is not valid {encoding.removesuffix('-sig').upper()}; name its "
+                    "encoding, such as --encoding cp1252 for Excel in Western Europe and America. "
+                    "Export a binary column in hexadecimal, and add --bytes hex",
                 )
             if "\0" in line:
                 raise RowError(number, "a NUL byte shows damage, or another encoding")
@@ -203,14 +196,16 @@ def _read_json_lines(lines: Iterator[tuple[int, str]]) -> Iterator[tuple[int, Ro
 
 
 def _choose_encoding(head: bytes, given: str | None) -> str:
-    found = next((name for start, name in _ENCODINGS if re.match(start, head)), given or "utf-8")
+    encoding = given or json.detect_encoding(head)
     try:
-        "a".encode(found)
+        "a".encode(encoding)
     except LookupError as error:
         raise ConfigError(
             f"{given!r} is not a known encoding. Nothing was changed. Use a name such as cp1252."
         ) from error
-    return codecs.lookup(found).name
+    if head.startswith(codecs.BOM_UTF8) and not codecs.lookup(encoding).name.startswith("utf-8"):
+        raise RowError(1, f"the file is marked as UTF-8; remove --encoding {given}")
+    return codecs.lookup(encoding).name
 
 
 def _build_unreadable_error(path: Path, error: Exception) -> ConfigError:

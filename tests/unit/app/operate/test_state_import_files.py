@@ -69,6 +69,11 @@ def test_every_way_of_saving_gives_the_same_entries(read, name):
     assert repr(read(content, **options)) == "{'007': Decimal('1234.50'), 'Zoë': Decimal('-0.10')}"
 
 
+def test_an_encoding_that_contradicts_the_file_is_rejected(read):
+    with pytest.raises(ConfigError, match="marked as UTF-8; remove --encoding cp1252"):
+        read(CLEAN.encode("utf-8-sig"), file={"encoding": "cp1252"})
+
+
 DAMAGED = {
     "line 3: the text is not valid UTF-8": CLEAN.encode("cp1252"),
     "line 4: the header has 2 columns, but this row has 3": 'id,sum\n"a\nb",1\nc,1,50\n',

@@ -37,7 +37,7 @@ def read(content, random):
     return [line for lines in read_line_batches(Trickle(content, random), "it") for line in lines]
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-be", "utf-32"])
 def test_lines_are_the_same_in_every_encoding_and_chunking(encoding):
     for seed in range(20):
         assert read(TEXT.encode(encoding), Random(seed)) == LINES
