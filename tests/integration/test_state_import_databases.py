@@ -34,11 +34,13 @@ class Account(NamedTuple):
 
 
 def check_each_row_alone(export, expected, kind, dialect, **options):
-    """A single row proves little about its dialect, but must never be misread silently."""
+    """Without --dialect, a row is right or refused, unless it is also an ordinary CSV file."""
     has_tabs = "\t" in export("").read_text()[:4]
     for key, note in [*expected.items()][:40]:
-        if note and (note.endswith("\r") or (re.fullmatch('".*"', note) and not has_tabs)):
+        if note and dialect != "csv" and (note.endswith("\r") or re.fullmatch('".*"', note)):
             continue  # Such a row alone is an ordinary CSV file, with CR LF or with quotes.
+        if note and dialect != "csv" and not has_tabs and re.search(r"[\\\n\r\t\0]", note):
+            continue  # Without tabs, its escapes are text in CSV, as in a Windows path.
         if note and "file" in options and re.search("[,;\t]", note):
             continue  # Without a header, a single row does not show its delimiter.
         try:
@@ -76,13 +78,14 @@ def test_postgresql_copy(postgres_place, tmp_path, form):
             return tmp_path / "export"
 
         options = {"spaces": "keep", "null": "NULL" if "NULL" in form else ""}
-        assert import_entries(export(""), Account, **options) == expected
+        dialect = form.partition(",")[0]
+        assert import_entries(export(""), Account, file={"dialect": dialect}, **options) == expected
         notes = {key: each.note for key, each in expected.items() if each.note != ""}
         check_each_row_alone(
             lambda where: export(where or "WHERE note IS DISTINCT FROM ''", "id, note"),
             notes,
             str | None,
-            form.partition(",")[0],
+            dialect,
             **options,
         )
 
@@ -123,7 +126,8 @@ def test_mariadb_outfile_and_batch(mariadb_place, form, dialect):
 
         options = {"null": "NULL"} if form is None else {"file": {"columns": ["id", "note"]}}
         if form is not None:
-            assert import_entries(export(""), str | None, spaces="keep", **options) == expected
+            file = {"columns": ["id", "note"], "dialect": dialect}
+            assert import_entries(export(""), str | None, spaces="keep", file=file) == expected
         # Without \N or an escape, a file does not show that its empty cells are text.
         expected["k1"] = "x"
         cursor.execute("UPDATE t SET note = 'x' WHERE id = 'k1'")

@@ -125,9 +125,9 @@ class ImportCliOptions:
         _option(
             "--dialect",
             None,
-            "The quotes and escapes of delimited text, if the file does not show them. 'text' is "
-            "for PostgreSQL's COPY, mysql --batch and INTO OUTFILE, and 'mysql-csv' for INTO "
-            "OUTFILE with ENCLOSED BY.",
+            "The quotes and escapes of delimited text. 'text' is for PostgreSQL's COPY, mysql "
+            "--batch and INTO OUTFILE, and 'mysql-csv' for INTO OUTFILE with ENCLOSED BY. Default: "
+            "'csv', unless a backslash may be an escape.",
         ),
     ] = None
     bytes_format: Annotated[

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from contextlib import closing
+
 import onceflow
 from onceflow.operate.state.scratch_store import ScratchStore
 from onceflow.operate.state_import.entries import ColumnChoice, EntryBuilder, infer_entry_types
@@ -23,9 +25,10 @@ def import_entries(path, kind, *, key=str, values=(), types=None, file=None, **f
     ):
         kinds, staged = infer_entry_types(table, [], []), StagedEntries(scratch, codec, rows, 1)
         builder = EntryBuilder(table, kinds, columns, cells, rows.delimiter)
-        for line, row in rows.rows:
-            found, *stored = builder.build(row)
-            staged.add(found, Entry(line, 0, *stored))
+        with closing(rows.read_rows(builder.is_imported)) as numbered:
+            for line, row in numbered:
+                found, *stored = builder.build(row)
+                staged.add(found, Entry(line, 0, *stored))
         [*staged.compare([], ExistingEntries.REFUSE)]
         written = iter_rows(staged.writes[0])
         return {codec.decode_key(k, row): codec.decode_value(row) for k, row in written}

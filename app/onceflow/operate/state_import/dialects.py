@@ -1,7 +1,7 @@
 r"""Splits delimited text into cells, in the dialects that databases and Spark write.
 
 Python's `csv` module does not report which cells were quoted, and has no escapes such as ``\n``.
-Each dialect accepts only the escapes that its writers produce, so that a file can rule it out.
+Each dialect accepts only the escapes that its writers produce, so that a wrong --dialect fails.
 """
 
 from __future__ import annotations
@@ -44,7 +44,6 @@ _SYNTAXES: Final[dict[Dialect, _Syntax]] = {
         r'(?:[^DE"\\]+|\\[DE"\\0])*+', r'(?:[^"\\]+|\\[DE"\\0])*+', has_bare_escapes=True
     ),
 }
-DIALECTS: Final = tuple(_SYNTAXES)
 
 
 class Record(NamedTuple):
@@ -147,7 +146,7 @@ def parse_array(text: str) -> list[object] | None:
     """Return the items of an array as PostgreSQL writes it, or None for any other text."""
     outermost: list[object] = []
     stack, last = [outermost], ","
-    for symbol in _ARRAY_SYMBOL.findall(text):
+    for symbol in (each[0] for each in _ARRAY_SYMBOL.finditer(text)):
         is_item_due = last in ("{", ",")
         if symbol == "{" and is_item_due and len(stack) <= _ARRAY_DIMENSIONS_MAX:
             stack[-1].append(inner := list[object]())

@@ -17,6 +17,7 @@ from onceflow.errors import ConfigError
 from onceflow.operate.state_import.cells import Row, find_column, normalize_name
 from onceflow.operate.state_import.scalar_parsing import CellFormat, reject
 from onceflow.operate.state_import.typed_values import ValueBuilder, is_mapping, list_fields
+from onceflow.serialization.libraries.registry import get_adapter
 from onceflow.serialization.libraries.type_annotations import (
     get_origin_class,
     get_union_alternatives,
@@ -120,6 +121,15 @@ class EntryBuilder:
                 )
         if columns.time is not None and table.kind.ttl_ms is None:
             raise ConfigError(f"{table.name} has no TTL. Nothing was changed. Remove --time.")
+
+    def is_imported(self, column: str) -> bool:
+        """Return whether `build` may need the cells of a column."""
+        chosen = [each.rpartition("=")[2] for each in self._columns.values]
+        cls = get_origin_class(self._object_type)
+        if not chosen and (not self._field_names or get_adapter(cls).accepts_extra_fields):
+            return True
+        names = [*self._columns.keys, self._columns.time or "", *(chosen or self._field_names)]
+        return normalize_name(column) in map(normalize_name, names)
 
     def build(self, row: Row) -> tuple[Any, bytes, bytes]:
         """Return a row's key, its store key and its stored value."""

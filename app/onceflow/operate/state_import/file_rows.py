@@ -12,7 +12,7 @@ import io
 import json
 import shutil
 import zlib
-from collections.abc import Generator, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -61,8 +61,6 @@ class RowFile:
     """The rows of a file, or of all files in a directory.
 
     Attributes:
-        rows: Each row, with the number of the line at which it begins. Parquet counts rows. The
-            numbers continue from one file to the next.
         delimiter: The delimiter of a CSV file; "" for the formats whose cells have types.
     """
 
@@ -70,21 +68,21 @@ class RowFile:
         self, options: FileOptions, parts: Sequence[Part], key_column: str, form: CellFormat
     ) -> None:
         self._options, self._key_column, self._form = options, key_column, form
+        self._parts = parts
         self._is_directory = options.path.is_dir()
         self._unit = "line"
         self._starts: list[tuple[int, Path]] = []
         self._begin_part(parts[0], 0)
         with self._report_errors(0):
-            self._unit, self.delimiter, _ = self._open_part(parts[0].path)
-        self.rows = self._read_parts(parts)
+            self._unit, self.delimiter, _ = self._open_part(parts[0].path, bool)
 
     def locate(self, number: int) -> tuple[Path, int]:
-        """Return the file of one of the `rows`, and its number within that file."""
+        """Return the file of a row, and its number within that file."""
         start, path = next(each for each in reversed(self._starts) if each[0] < number)
         return path, number - start
 
     def describe_place(self, number: int) -> str:
-        """Return where one of the `rows` is, such as ``line 7``."""
+        """Return where a row is, such as ``line 7``."""
         path, number = self.locate(number)
         return f"{self._unit} {number}" + (f" of {path}" if self._is_directory else "")
 
@@ -108,19 +106,25 @@ class RowFile:
         except (OSError, EOFError, zlib.error) as error:
             raise _build_unreadable_error(self._starts[-1][1], error) from error
 
-    def _read_parts(self, parts: Sequence[Part]) -> Generator[tuple[int, Row]]:
+    def read_rows(self, is_imported: Callable[[str], bool]) -> Generator[tuple[int, Row]]:
+        """Yield each row with the number of the line at which it begins. Close the generator.
+
+        Parquet counts rows, and the numbers continue from one file to the next. The cells of a
+        column that is not imported may be unreadable.
+        """
+        first = self._parts[0].path
         last = 0
-        for part in parts:
+        for part in self._parts:
             self._begin_part(part, start := last)
             with self._report_errors(start):
-                unit, delimiter, rows = self._open_part(part.path)
+                unit, delimiter, rows = self._open_part(part.path, is_imported)
                 for number, row in rows:
                     if (unit, delimiter) != (self._unit, self.delimiter):
-                        raise RowError(number, f"the format is not that of {parts[0].path}")
+                        raise RowError(number, f"the format is not that of {first}")
                     last = start + number
                     yield last, part.cells | row if part.cells else row
 
-    def _open_part(self, path: Path) -> _OpenPart:
+    def _open_part(self, path: Path, is_imported: Callable[[str], bool]) -> _OpenPart:
         options = self._options
         with _open_bytes(path) as source:
             head: bytes = source.read(8)
@@ -131,7 +135,7 @@ class RowFile:
                     "as CSV, JSON Lines or Parquet."
                 )
         if head.startswith(b"PAR1"):
-            return _OpenPart("row", "", self._read_parquet(path))
+            return _OpenPart("row", "", self._read_parquet(path, is_imported))
         read_lines = partial(_read_lines, path, _choose_encoding(head, options.encoding))
         start = "".join(line for _, line in islice(read_lines(), TITLE_LINES_MAX)).lstrip()
         if not start or (start.startswith(("{", "[")) and not options.columns):
@@ -139,9 +143,11 @@ class RowFile:
         rows = CsvRows(read_lines, self._key_column, options.columns, options.dialect, self._form)
         return _OpenPart("line", rows.delimiter, rows)
 
-    def _read_parquet(self, path: Path) -> Iterator[tuple[int, Row]]:
+    def _read_parquet(
+        self, path: Path, is_imported: Callable[[str], bool]
+    ) -> Iterator[tuple[int, Row]]:
         with _open_bytes(path) as source:
-            yield from read_parquet_rows(source, self._form.zone)
+            yield from read_parquet_rows(source, self._form.zone, is_imported)
 
 
 @contextmanager
@@ -223,7 +229,7 @@ def open_row_file(options: FileOptions, key_column: str, form: CellFormat) -> Ge
                 parts = [*iter_parts(path, {}, form.null)]
             elif path.is_file():
                 parts = [Part(path, {})]
-            else:  # A pipe cannot be read twice, which finding the dialect needs.
+            else:  # A pipe cannot be read twice, which finding the header needs.
                 copy = stack.enter_context(NamedTemporaryFile(prefix="onceflow-"))
                 with path.open("rb") as source:
                     shutil.copyfileobj(source, copy)
@@ -233,6 +239,4 @@ def open_row_file(options: FileOptions, key_column: str, form: CellFormat) -> Ge
             raise _build_unreadable_error(path, error) from error
         if not parts:
             raise ConfigError(f"{path} has no files with rows. Nothing was changed.")
-        file = RowFile(options, parts, key_column, form)
-        stack.callback(file.rows.close)
-        yield file
+        yield RowFile(options, parts, key_column, form)

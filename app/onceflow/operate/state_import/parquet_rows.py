@@ -10,8 +10,10 @@ from typing import Any, Final, cast
 from onceflow.columns.lazy_pyarrow import ArrowArray, pa, parquet
 from onceflow.operate.state_import.cells import Row, RowError, UnreadableCell
 
-_BATCH_ROWS: Final = 256
-"""Small, because each row may be as large as a Kafka record."""
+_BATCH_ROWS: Final = 16
+"""Small, because a file does not show how large a row is before it is decoded."""
+
+_NOT_READ: Final = UnreadableCell("the column was not read")
 
 _SPARK: Final = b"org.apache.spark."
 _GREGORIAN_START: Final = date(1582, 10, 15)
@@ -24,8 +26,13 @@ _CALENDAR_ADVICE: Final = (
 )
 
 
-def read_parquet_rows(source: Any, zone: tzinfo | None) -> Iterator[tuple[int, Row]]:
-    """Yield the numbered rows. ``zone`` is the one that times without a zone will get."""
+def read_parquet_rows(
+    source: Any, zone: tzinfo | None, is_imported: Callable[[str], bool]
+) -> Iterator[tuple[int, Row]]:
+    """Yield the numbered rows, in which a column that is not imported has only its name.
+
+    ``zone`` is the one that times without a zone will get.
+    """
     number = 0
     try:
         file = parquet.ParquetFile(
@@ -35,15 +42,23 @@ def read_parquet_rows(source: Any, zone: tzinfo | None) -> Iterator[tuple[int, R
             page_checksum_verification=True,
             coerce_int96_timestamp_unit="us",  # Nanoseconds wrap around after the year 2262.
         )
-        corrections = _find_spark_corrections(file, zone)
-        for batch in file.iter_batches(_BATCH_ROWS, use_threads=False):
-            names = batch.schema.names
-            for cells in zip(*map(_to_python, batch.columns), strict=True):
-                row = dict(zip(names, cells, strict=True))
+        all_names: list[str] = file.schema_arrow.names
+        names = [*filter(is_imported, all_names)]
+        if len({*names}) < len(names):
+            raise RowError(1, f"two columns are named {max(names, key=names.count)!r}")
+        blank: Row = dict.fromkeys(all_names, _NOT_READ)
+        corrections = _find_spark_corrections(file, names, zone)
+        for batch in file.iter_batches(_BATCH_ROWS, columns=names, use_threads=False):
+            columns = {name: _to_python(batch.column(name)) for name in names}
+            for index in range(batch.num_rows):
+                row = blank | {name: cells[index] for name, cells in columns.items()}
                 for name, correct in corrections.items():
                     row[name] = _correct_cell(row[name], correct)
                 number += 1
                 yield number, row
+    except MemoryError as error:
+        cause = "a value from here on is too large for the memory, and for a table"
+        raise RowError(number + 1, cause) from error
     except (pa.ArrowException, OSError, ValueError, OverflowError, KeyError) as error:
         cause = f"the Parquet data from here on cannot be read: {error}"
         raise RowError(number + 1, cause) from error
@@ -62,7 +77,9 @@ def _to_python(column: ArrowArray) -> list[Any]:
         return [UnreadableCell(f"a time is outside of the years 1 to 9999. {_CALENDAR_ADVICE}")]
 
 
-def _find_spark_corrections(file: Any, zone: tzinfo | None) -> dict[str, Callable[[date], date]]:
+def _find_spark_corrections(
+    file: Any, names: list[str], zone: tzinfo | None
+) -> dict[str, Callable[[date], date]]:
     """Return a function for each column whose times Spark reads differently than Arrow."""
     metadata: Mapping[bytes, bytes] = file.metadata.metadata or {}
     if _SPARK + b"sql.parquet.row.metadata" not in metadata:
@@ -70,7 +87,7 @@ def _find_spark_corrections(file: Any, zone: tzinfo | None) -> dict[str, Callabl
     version = metadata.get(_SPARK + b"version", b"2")
     is_utc = metadata.get(_SPARK + b"timeZone") in (b"UTC", b"Etc/UTC")
     found: dict[str, Callable[[date], date]] = {}
-    for name in file.schema_arrow.names:
+    for name in names:
         leaves = [each for each in file.schema if f"{each.path}.".startswith(f"{name}.")]
         is_int96 = any(each.physical_type == "INT96" for each in leaves)
         flag, since = (b"legacyINT96", b"3.1") if is_int96 else (b"legacyDateTime", b"3.0")

@@ -49,13 +49,16 @@ _MONTHS: Final = 12
 _BYTEA: Final = re.compile(r"\\x(?:[0-9a-f]{2})*")
 _ENCODED_BYTES: Final[dict[BytesFormat, re.Pattern[str]]] = {
     "hex": re.compile(r"0x(?=.*[A-F])(?:[0-9A-F]{2})+|\[(?!\d\d\])(?:[0-9A-F]{2} ?)+\]"),
-    "escaped": re.compile(r"""b'.*'|b".*"|.*\\(?:x[0-9A-F]{2}|[0-3][0-7]{2}).*"""),
+    "escaped": re.compile(r"""b'.*'|b".*"|(?>.*?\\(?:x[0-9A-F]{2}|[0-3][0-7]{2})).*"""),
 }
 """Bytes as MySQL and Spark write them, and as pandas, DuckDB and an old PostgreSQL do."""
 
 _BYTE_ESCAPE: Final = re.compile(rb"\\(?:x([0-9a-fA-F]{2})|([0-3][0-7]{2})|(.?))", re.DOTALL)
 _ESCAPED_BYTES: Final = {b"n": b"\n", b"r": b"\r", b"t": b"\t", b"\\": b"\\", b"'": b"'"}
 _EXACT_FLOAT_END: Final = 2**53
+_INTEGER_CHARACTERS_MAX: Final = 4300
+"""Python's own limit, because the time of the conversion grows with the square."""
+
 _UNIX_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
 
@@ -159,6 +162,8 @@ class ScalarParser:
         return "hex" if self._is_bytea else "text"
 
     def _parse_integer(self, cell: Any) -> int:
+        if cell.__class__ is str and len(cell) > _INTEGER_CHARACTERS_MAX:
+            reject(cell, f"is too long for an integer ({_INTEGER_CHARACTERS_MAX:,} characters)")
         if cell.__class__ is int or (cell.__class__ is str and cell.isdecimal()):
             return int(cell)
         number = self._parse_decimal(cell, is_whole=True)
@@ -229,7 +234,11 @@ class ScalarParser:
         if _ISO_DAY.match(text):
             return parse_iso_time(text)
         if self._form.date_format:  # A row that contradicts it must not get another order.
-            return parse_unambiguous_text(text) if re.search("[A-Za-z]{3}.*[0-9]", text) else None
+            return (
+                parse_unambiguous_text(text)
+                if re.match("(?>.*?[A-Za-z]{3}).*[0-9]", text)
+                else None
+            )
         if parts := _YEAR_LAST.fullmatch(text):
             first, second = int(parts[1]), int(parts[3])
             if self._is_day_first is None and max(first, second) > _MONTHS:

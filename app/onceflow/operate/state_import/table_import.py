@@ -8,7 +8,8 @@ import finds some of its entries in the table, and writes the others.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import closing
 from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
@@ -138,7 +139,8 @@ class TableImport:
                 for each in self._inputs
             ]
             self.staged = StagedEntries(self._scratch, codec, file, self._count)
-            key = self._stage_file(file, build)
+            with closing(file.read_rows(build.is_imported)) as rows:
+                key = self._stage_file(file, rows, build)
         build.check_types_were_used()
         check_key_types_match(request.table, key, [each for _, each in staying])
         report = throttle_lines(self._report)
@@ -198,10 +200,12 @@ class TableImport:
                 rows.delete([*self._rows.get_metadata_keys()])
                 yield rows
 
-    def _stage_file(self, file: RowFile, builder: EntryBuilder) -> Any:
+    def _stage_file(
+        self, file: RowFile, rows: Iterable[tuple[int, Row]], builder: EntryBuilder
+    ) -> Any:
         """Stage all rows, and return the last key as the table would return it."""
         report, path, shown = throttle_lines(self._report), self._request.file.path, list[Entry]()
-        for count, (line, row) in enumerate(file.rows, 1):
+        for count, (line, row) in enumerate(rows, 1):
             try:
                 key, entry = self._build_entry(builder, line, row)
             except Exception as error:  # The user's classes and functions may raise anything.

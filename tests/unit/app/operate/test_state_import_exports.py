@@ -21,10 +21,12 @@ import harness
 from harness.state.file_import import import_entries
 from onceflow.errors import ConfigError
 from onceflow.operate.state_import.cells import RowError
-from onceflow.operate.state_import.dialects import DIALECTS, RecordReader, parse_array
+from onceflow.operate.state_import.dialects import RecordReader, parse_array
 from onceflow.operate.state_import.file_rows import FileOptions, open_row_file
 from onceflow.operate.state_import.scalar_parsing import CellFormat
 
+DIALECTS = ("csv", "spark", "text", "mysql-csv")
+CSV = {"dialect": "csv"}
 SPARK = Path(harness.__path__[0]) / "spark"
 TEXTS = [
     *("plain", 'say "hi"', '"VIP"', "a,b", "CORP\\ann", "C:\\dir\\", "x,\\y\\"),
@@ -83,9 +85,14 @@ def test_an_ancient_time_in_the_legacy_calendar_is_rejected_if_it_is_imported():
     assert import_entries(SPARK / "legacy.parquet", int, values=["n"]) == {"a": 7, "b": 7, "c": 8}
 
 
-@pytest.mark.parametrize("name", ["default.csv", "default.tsv", "escape_quote.csv"])
-def test_the_escapes_of_spark_are_recognized(name):
-    assert import_entries(SPARK / name, str | None, null="") == NOTES
+@pytest.mark.parametrize(
+    ("name", "dialect"),
+    [("default.csv", "spark"), ("default.tsv", "spark"), ("escape_quote.csv", "csv")],
+)
+def test_the_escapes_of_spark_need_their_dialect(name, dialect):
+    with pytest.raises(ConfigError, match=f"--dialect {dialect}"):
+        import_entries(SPARK / name, str | None, null="")
+    assert import_entries(SPARK / name, str | None, null="", file={"dialect": dialect}) == NOTES
 
 
 @pytest.mark.parametrize("name", ["_delta_log", "_temporary", "metadata"])
@@ -130,7 +137,7 @@ def test_pandas_int96_times_do_not_wrap_around(tmp_path):
 def test_duckdb_csv_tells_empty_text_from_null(tmp_path, options):
     query = f"COPY (SELECT unnest(?) id, unnest(?) note) TO '{tmp_path}/x' (FORMAT csv{options})"
     run_duckdb(query, [[*NOTES], TEXTS])
-    assert import_entries(tmp_path / "x", str | None, null="") == NOTES
+    assert import_entries(tmp_path / "x", str | None, null="", file=CSV) == NOTES
 
 
 @pytest.mark.parametrize("quoting", [csv.QUOTE_MINIMAL, csv.QUOTE_ALL, csv.QUOTE_NONNUMERIC])
@@ -138,7 +145,7 @@ def test_duckdb_csv_tells_empty_text_from_null(tmp_path, options):
 def test_pandas_csv_keeps_its_backslashes_and_missing_values(read, quoting, delimiter):
     notes = {key: each for key, each in NOTES.items() if each not in ("", "\\N")}
     frame = pd.DataFrame({"id": [*notes], "note": [*notes.values()]})
-    assert read(frame.to_csv(sep=delimiter, quoting=quoting)) == notes
+    assert read(frame.to_csv(sep=delimiter, quoting=quoting), file=CSV) == notes
 
 
 def test_the_bytes_of_duckdb_and_pandas_need_an_option(read, tmp_path):
@@ -146,15 +153,15 @@ def test_the_bytes_of_duckdb_and_pandas_need_an_option(read, tmp_path):
     run_duckdb(f"COPY (SELECT 'a' id, ? v) TO '{tmp_path}/x' (FORMAT csv)", [data])
     for text in ((tmp_path / "x").read_text(), pd.DataFrame({"id": ["a"], "v": [data]}).to_csv()):
         with pytest.raises((ConfigError, ValueError), match="--bytes escaped"):
-            read(text, bytes)
-        assert read(text, bytes, bytes_format="escaped") == {"a": data}
+            read(text, bytes, file=CSV)
+        assert read(text, bytes, bytes_format="escaped", file=CSV) == {"a": data}
 
 
 @pytest.mark.parametrize(
     ("text", "kind", "cause"),
     [
         ("id\tv\na\tx\\t\nb\t\\N\n", str, "--dialect text"),
-        ('id\tv\na\t"x\nb\tC:\\temp\n', str, "invalid quotes"),
+        ('id\tv\na\t"x\nb\tLeeds\n', str, "invalid quotes"),
         ('id\tv\na\t"x\\n\nb\ty"\n', str, "--dialect text"),
         ("id,v\na,\\x00\nb,plain\n", bytes, "--bytes"),
     ],
@@ -168,10 +175,11 @@ def test_a_file_with_two_readings_is_not_guessed(read, text, kind, cause):
 @pytest.mark.parametrize(
     ("text", "kind", "option"),
     [
-        ('id\tv\na\t"VIP"\n', str, "--dialect text"),
-        ('id,v\na,"\\\\x,y"\n', str, "--dialect spark"),
-        ("id,v\na,C:\\temp\n", str, "--dialect text"),
-        ("id,v\na,x\\ny\n", str, "--dialect text"),
+        ("id\tv\na\t12 High St\\nLeeds\n", str, r"line 2: \\n may be an escape"),
+        ("id\tv\na\tNULL\nb\tC:\\\\new\n", str, "line 3: .* --dialect text"),
+        ('id,v\na,"say \\"hi\\""\n', str, "--dialect spark"),
+        ("id,v\na,\\N\r\n", str | None, "--dialect text"),
+        ("v|id\n\\N|a", str | None, "--dialect text"),
         ('id,v\n"a",""\n', str | None, "--null ''"),
         ("id,v\na,0x00FF\n", bytes, "--bytes hex"),
         ("id,v\na,[00 FF]\n", bytes, "--bytes hex"),
@@ -183,11 +191,11 @@ def test_plain_csv_with_a_second_reading_needs_an_option(read, text, kind, optio
         read(text, kind)
 
 
-def test_readings_that_give_the_same_entries_need_no_option(read):
-    assert read('id\tv\tother\na\t"5"\tx\\ny\n', int, values=["v"]) == {"a": 5}
-    assert read("id,v\na,C:\\temp\nb,C:\\Users\n") == {"a": "C:\\temp", "b": "C:\\Users"}
-    assert read('id,v\n"a","x"\n"b",\\N\n', null="\\N") == {"a": "x", "b": None}
+def test_whole_quotes_and_other_backslashes_are_csv(read):
+    assert read('id\tv\na\t"VIP"\n') == {"a": "VIP"}
     assert read('id\tv\r\na\t"Lee, Ann"\r\n') == {"a": "Lee, Ann"}
+    paths = {"a": "C:\\new\\table", "b": "\\\\host\\N", "c": "\\New\\"}
+    assert read("id,v\n" + "".join(f"{k},{v}\n" for k, v in paths.items())) == paths
 
 
 def test_options_decide_what_quoted_empty_text_is(read):
@@ -210,7 +218,8 @@ def test_a_pipe_is_read():
     with os.fdopen(source, "rb"):
         with os.fdopen(sink, "wb") as file:
             file.write((SPARK / "default.csv").read_bytes())
-        assert import_entries(Path(f"/dev/fd/{source}"), str | None, null="") == NOTES
+        path = Path(f"/dev/fd/{source}")
+        assert import_entries(path, str | None, null="", file={"dialect": "spark"}) == NOTES
 
 
 def test_any_text_is_split_as_python_does_or_rejected():
@@ -234,7 +243,8 @@ def test_any_file_gives_rows_or_a_message(tmp_path):
     for _ in range(200):
         cells = ["".join(draw.choices('a"\\\\Nn\n\t', k=draw.randrange(4))) for _ in range(4)]
         path.write_text("id\tv\n{}\t{}\n{}\t{}\n".format(*cells))
-        with suppress(ConfigError), open_row_file(FileOptions(path), "id", CellFormat()) as file:
-            assert all([*row] == ["id", "v"] for _, row in file.rows)
+        options = FileOptions(path, dialect=draw.choice([None, *DIALECTS]))
+        with suppress(ConfigError), open_row_file(options, "id", CellFormat()) as file:
+            assert all([*row] == ["id", "v"] for _, row in file.read_rows(bool))
             count += 1
     assert count > 20

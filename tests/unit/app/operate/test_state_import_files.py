@@ -116,7 +116,7 @@ PARIS = ZoneInfo("Europe/Paris")
         ("-1 234 567", int, {}, -1234567),
         ("9007199254740993", int, {}, 2**53 + 1),
         ("FALSE", bool, {}, False),
-        ("\\N", int | None, {}, None),
+        ("\\N", int | None, {"file": {"dialect": "csv"}}, None),
         ("NULL", str | None, {"null": "NULL"}, None),
         ("NA", str | None, {}, "NA"),
         ('"a\r\n""b"""', str, {}, 'a\r\n"b"'),
@@ -255,3 +255,40 @@ class Noted(NamedTuple):
 def test_json_may_omit_nulls(read):
     content = '{"id": "a", "note": "x", "other": 1}\n{"id": "b", "other": 1}'
     assert read(content, Noted) == {"a": Noted("x"), "b": Noted(None)}
+
+
+def test_parquet_columns_that_are_not_imported_are_not_read(read):
+    table = pa.table({"id": ["a"], "Total": [5], "days": [[date(2026, 2, 1)]], "scan": ["x" * 99]})
+    pq.write_table(table, file := io.BytesIO(), compression="none", write_page_checksum=True)
+    damaged = file.getvalue().replace(b"x" * 99, b"y" * 99, 1)
+    assert read(damaged, int, values=["total"]) == {"a": 5}
+    assert read(damaged, dict, values=["n=total"]) == {"a": {"n": 5}}
+    assert read(damaged, Plain) == {"a": Plain(Decimal(5), [date(2026, 2, 1)])}
+    with pytest.raises(ConfigError, match="checksum"):
+        read(damaged, dict)
+
+
+class Open(pydantic.BaseModel, extra="allow"):
+    total: int
+
+
+def test_parquet_columns_that_are_not_read_keep_their_names(read):
+    assert read(to_parquet(id=["a"], total=[1], n=[2]), Open) == {"a": Open(total=1, n=2)}
+    assert read(to_parquet(**{"id": ["a"], "a.b": [1]}), int, values=["a.b"]) == {"a": 1}
+    with pytest.raises(ValueError, match="the field 'total' of Plain is not among id, totl"):
+        read(to_parquet(id=["a"], totl=[5]), Plain)
+    with pytest.raises(ValueError, match="'id' is not among the columns key, cents"):
+        read(to_parquet(key=["a"], cents=[5]), int, values=["sum"])
+
+
+@pytest.mark.parametrize(
+    ("cell", "kind", "cause"),
+    [
+        ("-" + "1" * 500_000, int, "too long for an integer"),
+        ("{" + '"\\' * 100_000, list[str], "PostgreSQL array"),
+    ],
+    ids=["integer", "array"],
+)
+def test_an_excessive_cell_is_rejected_by_its_cause(read, cell, kind, cause):
+    with pytest.raises(ValueError, match=cause):
+        read(f"id;v\na;{cell}", kind, file={"dialect": "csv"})
