@@ -7,6 +7,7 @@ depend on the topic's declared types, nor on what the agent has done to the even
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from decimal import Decimal
 from functools import lru_cache
@@ -24,6 +25,7 @@ from onceflow.debezium.connect_types import (
     has_times,
     translate_avro_schema,
 )
+from onceflow.debezium.overflowed_times import OverflowedTimeError
 from onceflow.debezium.toast import is_null_when_unchanged, list_placeholders
 from onceflow.engine.context.worker_context import get_context
 from onceflow.engine.execution.record_event import RecordEvent
@@ -38,6 +40,7 @@ from onceflow.sinks.row_conversion import (
 )
 
 type Operation = Literal["snapshot", "insert", "update", "delete", "truncate"]
+type _WrittenSchema = ParsedAvroSchema | bytes | None
 
 _OPERATIONS: Final[Mapping[str, Operation]] = {
     "r": "snapshot",
@@ -175,10 +178,12 @@ def read_change(
         ChangeEventError: the record is not a change event, or does not determine the row.
     """
     _check_arguments(event, trust_nulls, times)
-    forms = ValueForms(json_as_text, times or "objects")
     try:
-        columns, envelope = _decode(event, "value", placeholder, forms)
-        key_columns, sent_key = _decode(event, "key", placeholder, forms)
+        schema, envelope = _decode(event, "value")
+        forms = ValueForms(json_as_text, times or "objects", connector=_get_connector(envelope))
+        columns = _list_columns(schema, "value", placeholder, forms)
+        key_schema, sent_key = _decode(event, "key")
+        key_columns = _list_columns(key_schema, "key", placeholder, forms)
         key = {each.name: each.read(sent_key) for each in key_columns}
         if envelope is None:
             return Change(key, "delete", None, (), {}, is_tombstone=True)
@@ -195,7 +200,7 @@ def read_change(
         # A key's schema has no source types, and a tombstone must find the row by its key.
         row |= {e: key[e] for e in key if isinstance(row.get(e), Decimal) and type(key[e]) is str}
         is_update = operation == "update" or _OLD_KEY_HEADER in (event.headers or ())
-        if is_update and envelope["before"] is None and source.get("connector") == "postgresql":
+        if is_update and envelope["before"] is None and forms.connector == "postgresql":
             _reject_ambiguous_nulls(columns, after, trust_nulls)
         change = Change(key, operation, row, unchanged, source)
         return change if times else _attach_exact_times(change, row, columns, after)
@@ -203,6 +208,14 @@ def read_change(
         raise ChangeEventError(
             f"the record is not a valid change event: {repr_error(error)}"
         ) from error
+
+
+def _get_connector(envelope: Any) -> str | None:
+    match envelope:
+        case {"source": {"connector": str(name)}}:
+            return name
+        case _:
+            return None
 
 
 def _attach_exact_times(
@@ -250,6 +263,11 @@ class _Column(NamedTuple):
             raise ChangeEventError(
                 f'in column {self.name!r}, {error}. Pass times="text" to read_change().'
             ) from error
+        except OverflowedTimeError as error:
+            raise ChangeEventError(
+                f"in column {self.name!r}, {error}. Set the connector's "
+                "time.precision.mode=isostring, and take a new snapshot."
+            ) from error
         except SCHEMA_READ_ERRORS as error:
             raise ChangeEventError(
                 f"column {self.name!r} cannot be converted to a Python value: {repr_error(error)}. "
@@ -266,13 +284,11 @@ _parse_with_schema: Final = msgspec.json.Decoder(_JsonWithSchema, float_hook=Dec
 _parse_schema: Final = msgspec.json.Decoder(float_hook=Decimal).decode
 
 
-def _decode(
-    event: RecordEvent[Any], part: str, placeholder: str, forms: ValueForms
-) -> tuple[list[_Column], Any]:
-    """Return the columns and the unconverted content of a record's "key" or "value"."""
+def _decode(event: RecordEvent[Any], part: str) -> tuple[_WrittenSchema, Any]:
+    """Return the schema and the unconverted content of a record's "key" or "value"."""
     raw: bytes | None = getattr(event.message, part)
     if raw is None:
-        return [], None
+        return None, None
     if (prefix := get_schema_prefix(raw)) is not None:
         schemas = get_context(event.app).schemas
         if prefix not in schemas.avro_schemas:
@@ -280,8 +296,7 @@ def _decode(
                 f"the record's {part} has a Schema Registry id, but no Avro schema was loaded for "
                 f'it. Declare the topic with {part}_serializer="avro", and use the Avro converter.'
             )
-        columns = _list_columns(schemas.avro_schemas[prefix], part, placeholder, forms)
-        return columns, schemas.read(raw)
+        return schemas.avro_schemas[prefix], schemas.read(raw)
     try:
         found = _parse_with_schema(raw)
     except msgspec.DecodeError as error:
@@ -292,14 +307,16 @@ def _decode(
             "read_change() before any group_by()."
         ) from error
     if found.payload is None:
-        return [], None
-    return _list_columns(bytes(found.schema), part, placeholder, forms), found.payload
+        return None, None
+    return bytes(found.schema), found.payload
 
 
 @lru_cache(ROW_SHAPES_MAX)
 def _list_columns(
-    written: ParsedAvroSchema | bytes, part: str, placeholder: str, forms: ValueForms
+    written: _WrittenSchema, part: str, placeholder: str, forms: ValueForms
 ) -> list[_Column]:
+    if written is None:
+        return []
     if written == b"null":
         raise ChangeEventError(
             f'the record\'s {part} has "schema": null, so its dates and decimals cannot be told '
@@ -331,12 +348,15 @@ def _list_columns(
 
 def _describe_column(schema: ConnectSchema, placeholder: str, forms: ValueForms) -> _Column:
     convert = create_converter(schema, forms)
+    default = None
+    with suppress(OverflowedTimeError):  # A row that has this value fails by itself.
+        default = convert(schema.get("default")) if schema.get("optional") else None
     return _Column(
         schema["field"],
         convert,
         list_placeholders(schema, placeholder),
         is_null_when_unchanged(schema),
-        convert(schema.get("default")) if schema.get("optional") else None,
+        default,
         create_converter(schema, forms._replace(times="mixed")) if has_times(schema) else None,
     )
 

@@ -13,7 +13,7 @@ from __future__ import annotations
 import json
 import re
 from base64 import b64decode
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from functools import partial
@@ -21,6 +21,7 @@ from struct import Struct
 from typing import Any, Final, Literal, NamedTuple, cast
 from uuid import UUID
 
+from onceflow.debezium.overflowed_times import DAY_NS, OverflowedTimeError, recover_timestamp_ns
 from onceflow.schemas.decimals import decode_decimal
 from onceflow.sinks.row_conversion import (
     JsonText,
@@ -34,7 +35,7 @@ _TYPES_OF_AVRO: Final = {"int": "int32", "long": "int64", "record": "struct", "e
 _EPOCH: Final = datetime.fromisoformat("1970-01-01")
 _MILLI_NS: Final = 1_000_000
 _MICRO_NS: Final = 1_000
-_DAY_NS: Final = 86_400 * 10**9
+_NANO_TIMESTAMP: Final = "io.debezium.time.NanoTimestamp"
 _SINGLE: Final = Struct("<f")
 _UNREPRESENTABLE_TIME: Final = re.compile(r"^-?infinity$|^24:|\.\d{6}0*[1-9]")
 _END_OF_DAY: Final = re.compile(r"^24:00:00(\.0+)?(?![.\d])")
@@ -54,9 +55,10 @@ _INFINITE_DATES: Final = {
 """Debezium's day numbers overflow for these dates, and differ between snapshots and the log."""
 
 _INFINITE_TIMESTAMPS: Final = {
-    9_223_372_036_825_200_000: "infinity",
-    -9_223_372_036_832_400_000: "-infinity",
+    **dict.fromkeys((9_223_372_036_825_200_000, 2**63 - 1), "infinity"),
+    **dict.fromkeys((-9_223_372_036_832_400_000, -(2**63)), "-infinity"),
 }
+"""Debezium sends the JDBC driver's constants or the limits of 64 bits, by version and by unit."""
 
 
 class InexactTimeError(ValueError):
@@ -64,11 +66,12 @@ class InexactTimeError(ValueError):
 
 
 class ValueForms(NamedTuple):
-    """The options of `read_change` that choose Python types, and whether a key is converted."""
+    """The options of `read_change` that choose Python types, and where the values come from."""
 
     json_as_text: bool
     times: TimeForm
     is_key: bool = False
+    connector: str | None = None
 
 
 def translate_avro_schema(avro: Any, named: Mapping[str, Any]) -> ConnectSchema:
@@ -88,7 +91,20 @@ def translate_avro_schema(avro: Any, named: Mapping[str, Any]) -> ConnectSchema:
         schema[part] = translate_avro_schema(avro[part], named)
     if kind == "record":
         schema["fields"] = [_translate_avro_field(each, named) for each in avro["fields"]]
+    if kind == "array" and _is_map_entry(avro["items"], named):
+        keys, values = schema.pop("items")["fields"]
+        schema |= {"type": "map", "keys": keys, "values": values}
     return schema
+
+
+def _is_map_entry(avro: Any, named: Mapping[str, Any]) -> bool:
+    """Return whether an array's items stand for the entries of a map, whose keys Avro lacks."""
+    record = named.get(avro) if isinstance(avro, str) else avro
+    if not isinstance(record, dict):
+        return False
+    attributes = cast("dict[str, str]", record)
+    name = attributes.get("connect.internal.type") or attributes.get("name", "")
+    return name.rpartition(".")[2] == "MapEntry"
 
 
 def _translate_avro_field(field: Mapping[str, Any], named: Mapping[str, Any]) -> ConnectSchema:
@@ -125,13 +141,21 @@ def _create_value_converter(schema: ConnectSchema, forms: ValueForms) -> Convert
         item = create_converter(items, forms)
         return lambda value: list(map(item, value))
     if kind == "map":
+        key = create_converter(schema.get("keys", {"type": "string"}), forms._replace(is_key=True))
         member = create_converter(schema["values"], forms)
-        return lambda value: {key: member(each) for key, each in value.items()}
+        return lambda value: {key(name): member(each) for name, each in _list_entries(value)}
     if kind == "struct":
         fields = {each["field"]: create_converter(each, forms) for each in schema["fields"]}
         return lambda value: {field: convert(value[field]) for field, convert in fields.items()}
     is_decimal = kind == "string" and _is_numeric(schema)
     return _parse_decimal if is_decimal else _CONVERTERS_BY_TYPE.get(kind, _keep)
+
+
+def _list_entries(value: dict[str, Any] | list[Any]) -> Iterable[Any]:
+    """Return a map's entries. Unless its keys are strings, JSON has pairs, and Avro records."""
+    if isinstance(value, dict):
+        return value.items()
+    return ((each["key"], each["value"]) if isinstance(each, dict) else each for each in value)
 
 
 def _create_named_converter(schema: ConnectSchema, forms: ValueForms) -> Converter | None:
@@ -142,6 +166,8 @@ def _create_named_converter(schema: ConnectSchema, forms: ValueForms) -> Convert
         return str if forms.json_as_text else parse_document
     if name in _TIME_CONVERTERS:
         kind, convert = _TIME_CONVERTERS[name]
+        if name == _NANO_TIMESTAMP:
+            convert = partial(_convert_recovered, convert, forms)
         if forms.times == "text":
             return lambda value: _format_time(convert(value))
         if forms.times == "objects":
@@ -229,13 +255,22 @@ def _to_datetime(unit_ns: int, value: int | datetime) -> datetime | str:
     return f"{found.isoformat(timespec='microseconds')}{nanos:03}" if nanos else found
 
 
+def _convert_recovered(convert: Converter, forms: ValueForms, sent_ns: int) -> object:
+    if sent_ns in _INFINITE_TIMESTAMPS:
+        return convert(sent_ns)
+    real_ns = recover_timestamp_ns(sent_ns, forms.connector)
+    if forms.is_key and real_ns != sent_ns:
+        raise OverflowedTimeError  # A tombstone names no connector, so it would get another key.
+    return convert(real_ns)
+
+
 def _to_time(unit_ns: int, value: int | time) -> time | str:
     if isinstance(value, time):
         return value
     total_ns = value * unit_ns
     seconds, nanos = divmod(abs(total_ns), 10**9)
     hour, minute, second = seconds // 3600, seconds // 60 % 60, seconds % 60
-    if 0 <= total_ns < _DAY_NS and not nanos % _MICRO_NS:
+    if 0 <= total_ns < DAY_NS and not nanos % _MICRO_NS:
         return time(hour, minute, second, nanos // _MICRO_NS)
     fraction = f".{nanos:09}".rstrip("0") if nanos else ""
     return f"{'-' if value < 0 else ''}{hour:02}:{minute:02}:{second:02}{fraction}"
@@ -294,7 +329,7 @@ _TIME_CONVERTERS: Final[Mapping[str, tuple[type[date | time], Converter]]] = {
     "io.debezium.time.NanoTime": (time, partial(_to_time, 1)),
     "io.debezium.time.Timestamp": (datetime, partial(_to_datetime, _MILLI_NS)),
     "io.debezium.time.MicroTimestamp": (datetime, partial(_to_datetime, _MICRO_NS)),
-    "io.debezium.time.NanoTimestamp": (datetime, partial(_to_datetime, 1)),
+    _NANO_TIMESTAMP: (datetime, partial(_to_datetime, 1)),
     "io.debezium.time.ZonedTime": (time, partial(_parse_zoned, time)),
     "io.debezium.time.ZonedTimestamp": (datetime, partial(_parse_zoned, datetime)),
     "io.debezium.time.IsoDate": (date, partial(_parse_local, date)),

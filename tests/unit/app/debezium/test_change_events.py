@@ -10,11 +10,13 @@ from decimal import Decimal
 from types import SimpleNamespace
 from uuid import UUID
 
+import fastavro
 import pytest
 
 import onceflow
 from harness.debezium.capture import encode_record, list_records, load_recording
 from onceflow.debezium import JsonText, read_change
+from onceflow.debezium.connect_types import ValueForms, create_converter, translate_avro_schema
 from onceflow.engine.serde.sink_row_codec import EncodedCallbackRow
 from onceflow.errors import ChangeEventError
 from onceflow.serialization.tables.type_preserving_json import (
@@ -50,12 +52,13 @@ def read(table, index, **options):
     return read_change(load_event(table, index), **options)
 
 
-def read_column(schema, value, **options):
+def read_column(schema, value, connector="oracle", **options):
     """Read a value that the recording lacks, in place of a customer's columns."""
     event = load_event("customers", 0)
     sent = json.loads(event.message.value)
     sent["schema"]["fields"][1]["fields"] = [{**schema, "field": "x"}]
     sent["payload"]["after"] = {"x": value}
+    sent["payload"]["source"]["connector"] = connector
     event.message.value = json.dumps(sent).encode()
     return read_change(event, **options).row["x"]
 
@@ -191,6 +194,9 @@ def test_other_encodings_lose_nothing(name, value, expected):
         ("ZonedTime", "24:00:00Z", "23:59:59.999999+00:00", "24:00:00+00:00"),
         ("Date", -2_147_472_692, "9999-12-31", "infinity"),
         ("MicroTimestamp", -9_223_372_036_832_400_000, "0001-01-01T00:00:00", "-infinity"),
+        ("MicroTimestamp", 2**63 - 1, "9999-12-31T23:59:59.999999", "infinity"),
+        ("NanoTimestamp", 2**63 - 1, "9999-12-31T23:59:59.999999", "infinity"),
+        ("NanoTimestamp", -(2**63), "0001-01-01T00:00:00", "-infinity"),
         ("ZonedTimestamp", "infinity", "9999-12-31T23:59:59.999999+00:00", "infinity"),
         ("IsoTime", "01:02:03.0000001Z", "01:02:03", "01:02:03.0000001"),
         (
@@ -243,6 +249,74 @@ def test_a_time_in_a_key_is_never_cut_off():
     assert read_change(tombstone, times="text").key == {"at": "1970-01-01T00:00:00.000000100"}
     with pytest.raises(ValueError, match="times must be one of"):
         read_change(tombstone, times="object")
+
+
+NANOS = {"type": "int64", "name": "io.debezium.time.NanoTimestamp"}
+EPOCH = datetime.fromisoformat("1970-01-01")
+
+
+def wrap(at, nanos=0):
+    """Return the nanoseconds of a time as Java's arithmetic leaves them."""
+    return ((at - EPOCH) // timedelta(microseconds=1) * 1000 + nanos + 2**63) % 2**64 - 2**63
+
+
+@pytest.mark.parametrize("connector", ["sqlserver", "postgresql", "mysql", "mariadb"])
+def test_an_overflowed_time_is_recovered(connector):
+    rng, first, last = random.Random(1), datetime.combine(date.min, time()), date.max
+    last = datetime.combine(last, time.max)
+    for at in (first, last, *(first + (last - first) * rng.random() for _ in range(100))):
+        assert read_column(NANOS, wrap(at), connector) == at
+    exact = read_column(NANOS, wrap(last, 900), "sqlserver", times="text")
+    assert exact == "9999-12-31T23:59:59.999999900"
+
+
+@pytest.mark.parametrize(
+    ("connector", "sent"),
+    [
+        ("oracle", wrap(datetime.fromisoformat("9999-12-31 23:59:59.999999"), 999)),
+        ("oracle", wrap(datetime.fromisoformat("4712-12-31 23:59:59"))),
+        ("db2", wrap(datetime.fromisoformat("0001-01-01"))),
+        ("postgresql", (9_223_372_036_825_200_000 * 1000 + 2**63) % 2**64 - 2**63),
+        ("postgresql", (-9_223_372_036_832_400_000 * 1000 + 2**63) % 2**64 - 2**63),
+        ("postgresql", wrap(EPOCH, 20_000 * 365 * 86_400 * 10**9)),
+    ],
+)
+def test_an_overflow_of_unknown_size_is_refused(connector, sent):
+    with pytest.raises(ChangeEventError, match=r"column 'x'.*time.precision.mode=isostring"):
+        read_column(NANOS, sent, connector, times="text")
+    with_default = NANOS | {"optional": True, "default": sent}
+    assert read_column(with_default, 0, connector) == EPOCH
+
+
+def test_an_overflowed_time_in_a_key_is_refused_also_in_a_tombstone():
+    key = {"schema": {"type": "struct", "fields": [NANOS | {"field": "at"}]}}
+    key["payload"] = {"at": wrap(datetime.fromisoformat("9999-12-31"))}
+    event = load_event("customers", 0)
+    event.message.key = json.dumps(key).encode()
+    for value in (event.message.value, None):
+        event.message.value = value
+        with pytest.raises(ChangeEventError, match=r"column 'at'.*isostring"):
+            read_change(event, times="text")
+
+
+def test_a_sparse_vector_is_the_same_in_json_and_avro():
+    expected = {"dimensions": 9, "vector": {1: 1.5, 7: -2.0}}
+    pairs = {"type": "map", "keys": {"type": "int16"}, "values": {"type": "double"}}
+    fields = [{"type": "int16", "field": "dimensions"}, pairs | {"field": "vector"}]
+    sent = {"dimensions": 9, "vector": [[1, 1.5], [7, -2.0]]}
+    assert read_column({"type": "struct", "fields": fields}, sent) == expected
+    stored = format_column_value(ColumnTypeCategory.JSON, expected)
+    assert json.loads(stored) == {"dimensions": 9, "vector": {"1": 1.5, "7": -2.0}}
+
+    # As Confluent's converter writes it. A second use refers to the record by its name.
+    name, named = "io.confluent.connect.avro.MapEntry", {}
+    fields = [{"name": "key", "type": "int"}, {"name": "value", "type": "double"}]
+    entry = {"type": "record", "name": name, "fields": fields}
+    for items in (entry, name):
+        avro = fastavro.parse_schema({"type": "array", "items": items}, named)
+        convert = create_converter(translate_avro_schema(avro, named), ValueForms(False, "objects"))
+        assert convert([{"key": 1, "value": 1.5}, {"key": 7, "value": -2.0}]) == expected["vector"]
+        assert convert([]) == {}
 
 
 def test_a_date_beyond_pythons_range_names_its_column():
