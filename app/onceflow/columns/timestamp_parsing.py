@@ -246,7 +246,7 @@ def load_time_zone(name: str, option: str = "time_zone") -> tzinfo:
     except (ZoneInfoNotFoundError, ValueError, OSError, TypeError) as error:
         raise ConfigError(
             f"Unknown {option}={name!r}. No records were processed. Use an IANA name such as "
-            '"Europe/Berlin". If the name is correct, install the tzdata package.'
+            '"Europe/Berlin". If the name is correct, upgrade the tzdata package.'
         ) from error
 
 

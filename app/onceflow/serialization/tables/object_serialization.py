@@ -25,7 +25,6 @@ from functools import cache, cached_property
 from itertools import chain, repeat
 from typing import Any, Final, cast, get_args, get_origin
 from uuid import UUID
-from zoneinfo import ZoneInfo
 
 from faust.models import Record
 
@@ -51,6 +50,7 @@ from onceflow.serialization.tables.scalar_serialization import (
     SCALAR_CONVERTERS,
     is_restored_from_string,
     is_secret_class,
+    load_stored_zone,
 )
 from onceflow.serialization.tables.stored_class_names import find_class_by_name, register_class_name
 from onceflow.serialization.tables.unknown_fields import current_keeper
@@ -301,7 +301,7 @@ class _ScalarCodec(StateCodec):
             return super().read(data)
         if detail is not None and isinstance(value, datetime | time):
             zone, fold = detail
-            return value.replace(tzinfo=ZoneInfo(zone) if zone else value.tzinfo, fold=fold)
+            return value.replace(tzinfo=load_stored_zone(zone) if zone else value.tzinfo, fold=fold)
         return value
 
     def score_data_match(self, data: Any) -> float:

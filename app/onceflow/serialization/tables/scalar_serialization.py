@@ -17,10 +17,11 @@ from decimal import Decimal
 from fractions import Fraction
 from typing import Any, Final
 from uuid import UUID
-from zoneinfo import ZoneInfo
+from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 import msgspec
 
+from onceflow.errors import ConfigError
 from onceflow.serialization.json_parsing import parse_iso_time
 from onceflow.serialization.libraries.pydantic_adapter import is_defined_by_pydantic
 from onceflow.serialization.tables.json_type_patches import TypeTaggedValue
@@ -36,6 +37,22 @@ def get_zone_name(value: datetime | time) -> str | None:
         return zone.key
     is_of_dateutil = hasattr(zone, "_filename") and "zoneinfo/" in zone._filename  # noqa: SLF001 - it has no public name
     return zone._filename.rpartition("zoneinfo/")[2] if is_of_dateutil else None  # noqa: SLF001
+
+
+def load_stored_zone(name: str) -> ZoneInfo:
+    """Return the time zone that a table entry names, or raise `ConfigError`.
+
+    The stored UTC offset is no substitute: arithmetic would ignore daylight saving time, and the
+    next write would lose the zone.
+    """
+    try:
+        return ZoneInfo(name)
+    except ZoneInfoNotFoundError as error:
+        raise ConfigError(
+            f"A table entry contains the time zone {name!r}, which neither this system nor the "
+            "tzdata package knows. The entry is unchanged. Upgrade tzdata, or put the zone's file "
+            "in a directory of PYTHONTZPATH."
+        ) from error
 
 
 def _write_time(value: datetime | time) -> Any:
@@ -77,7 +94,7 @@ SCALAR_CONVERTERS: Final[dict[Any, tuple[Callable[[Any], Any], Callable[[Any], A
     bytearray: (_write_bytes, lambda text: bytearray(_read_bytes(text))),
     Fraction: (str, Fraction),
     complex: (str, complex),
-    ZoneInfo: (str, ZoneInfo),
+    ZoneInfo: (str, load_stored_zone),
 }
 """Maps each class to two functions: (convert to storable JSON data, convert back)."""
 

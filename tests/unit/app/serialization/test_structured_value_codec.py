@@ -5,14 +5,18 @@ import enum
 import json
 import logging
 import math
+import re
 import sys
 import threading
+import zoneinfo
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Mapping, Sequence
 from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from fractions import Fraction
 from functools import cached_property
+from importlib.metadata import requires
+from importlib.resources import files
 from ipaddress import IPv4Address, IPv6Network
 from pathlib import Path
 from typing import Annotated, Any, Generic, Literal, NamedTuple, NewType, TypedDict, TypeVar
@@ -325,6 +329,45 @@ def test_untyped_table_returns_plain_data_for_other_classes_if_that_is_meant():
 def test_value_that_cannot_be_restored_is_rejected(part):
     with pytest.raises(TypeError, match=r"Table table: .* would not be read back"):
         codec_of(Box).encode_value(Box([part, Status.PAID]))
+
+
+@pytest.fixture
+def no_system_zones():
+    before = zoneinfo.TZPATH
+    zoneinfo.reset_tzpath([])
+    yield
+    zoneinfo.reset_tzpath(before)
+
+
+def name_zone(key):
+    with files("tzdata").joinpath("zoneinfo", "Asia", "Kolkata").open("rb") as file:
+        return ZoneInfo.from_file(file, key)
+
+
+@pytest.mark.usefixtures("no_system_zones")
+def test_stored_zone_needs_no_database_of_the_system():
+    assert any(re.fullmatch(r"tzdata>=[\d.]+", each) for each in requires("onceflow"))
+    value = AUTUMN.astimezone(name_zone("Asia/Calcutta"))
+    found = codec_of(None).decode_value(codec_of(None).encode_value(value))
+    assert (found.isoformat(), found.tzinfo.key) == (value.isoformat(), "Asia/Calcutta")
+
+
+@pytest.mark.parametrize("kind", [None, Box])
+async def test_unknown_stored_zone_stops_the_worker_and_fails_no_record(kind, tmp_path):
+    app = onceflow.App("shop")
+    table = app.Table("seen", value_type=kind)
+    at = AUTUMN.astimezone(name_zone("Asia/Future"))
+
+    @app.agent(app.topic("visits", key_type=str), on_error="dead_letter")
+    async def visit(stream):
+        async for _ in stream:
+            table["ann"] = table.get("ann") or (at if kind is None else Box(at))
+
+    with pytest.raises(ConfigError, match=r"'Asia/Future'.*Upgrade tzdata"):  # noqa: PT012
+        async with TopologyDriver(app, tmp_path) as driver:
+            for _ in range(2):
+                await driver.feed("visits", 1, key="ann")
+                await driver.settle()
 
 
 def test_value_that_contains_itself_is_rejected():

@@ -426,7 +426,7 @@ def test_only_utc_works_without_a_time_zone_database(monkeypatch):
     ZoneInfo.clear_cache(only_keys=["Africa/Lome"])
     try:
         billing("table", "day", zone="UTC")
-        with pytest.raises(ConfigError, match="install the tzdata package"):
+        with pytest.raises(ConfigError, match="upgrade the tzdata package"):
             billing("table", "day", zone="Africa/Lome")
     finally:
         zoneinfo.reset_tzpath(before)
