@@ -73,11 +73,14 @@ HTTP_REQUEST_S_MAX = 30.0
 It is long enough that a metrics scraper can keep its connection between requests 15 s apart.
 """
 
-HTTP_LINE_BYTES_MAX = 4_096
-"""Maximum length of the HTTP request line and of each header line.
+HTTP_REQUEST_LINE_BYTES_MAX = 262_144
+"""Maximum length of the HTTP request line.
 
-The status server's paths are short, and health probes send no long cookies.
+A query's ``after=`` may join the positions of many partitions. The headers may take as much.
 """
+
+HTTP_HEADER_BYTES_MAX = 4_096
+"""Maximum length of each HTTP header line. Health probes send no long cookies."""
 
 HTTP_BODY_BYTES_MAX = 16_384
 """Maximum size of a request body. It is small because the status server only serves reads."""

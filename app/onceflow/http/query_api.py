@@ -52,6 +52,11 @@ class InputPosition(NamedTuple):
         topic, number, offset = text.split(":")
         return cls(topic, int(number), int(offset))
 
+    @classmethod
+    def parse_list(cls, text: str) -> tuple[Self, ...]:
+        """Parse comma-separated positions. That of a partition without records is empty."""
+        return tuple(map(cls.parse, filter(None, text.split(","))))
+
     def __str__(self) -> str:
         return f"{self.topic}:{self.number}:{self.offset}"
 
@@ -193,8 +198,7 @@ def _parse_limit_param(text: str) -> dict[str, Any]:
 _PARAM_PARSERS: dict[str, Callable[[str], dict[str, Any]]] = {
     "prefix": lambda text: {"prefix": text},
     "read": lambda text: {"read": ReadConsistency(text)},
-    # Without records in its inputs, a partition has no position to hand back.
-    "after": lambda text: {"after": tuple(map(InputPosition.parse, filter(None, text.split(","))))},
+    "after": lambda text: {"after": InputPosition.parse_list(text)},
     "wait": _parse_wait_param,
     "limit": _parse_limit_param,
     "next": lambda text: {"next": text},

@@ -279,8 +279,8 @@ class HttpServer:
             handle_signals=False,
             shutdown_timeout=1.0,
             keepalive_timeout=limits.HTTP_REQUEST_S_MAX,
-            max_line_size=limits.HTTP_LINE_BYTES_MAX,
-            max_field_size=limits.HTTP_LINE_BYTES_MAX,
+            max_line_size=limits.HTTP_REQUEST_LINE_BYTES_MAX,
+            max_field_size=limits.HTTP_HEADER_BYTES_MAX,
         )
 
     async def _start_serving(self, listening: socket.socket) -> asyncio.Server:
@@ -312,6 +312,7 @@ class HttpServer:
         if self._security.is_dns_rebinding_suspected(self._address.host, host, request.path):
             response = web.Response(status=HTTPStatus.MISDIRECTED_REQUEST, text=MISDIRECTED)
         elif self._security.is_authorized(request.path, request.headers.get("Authorization", "")):
+            await _discard_body(request)
             response = await handler(request)
         else:
             response = web.Response(
@@ -389,6 +390,15 @@ _QUERIES_DISABLED = (
     "Interactive queries over HTTP are not enabled in this process. To enable them, set "
     "http_state_token_file. See 'onceflow docs queries'."
 )
+
+
+async def _discard_body(request: web.Request) -> None:
+    """Read a request's body, because aiohttp enforces the limit on its size only then."""
+    if request.body_exists:
+        try:
+            await asyncio.wait_for(request.read(), limits.HTTP_REQUEST_S_MAX)
+        except TimeoutError, ConnectionError:
+            raise web.HTTPRequestTimeout from None
 
 
 def _build_query_response(outcome: QueryOutcome) -> web.Response:

@@ -31,6 +31,7 @@ from onceflow.engine.context.worker_context import wall_ms
 from onceflow.engine.event_time.ttl_cutoff import compute_ttl_cutoff_ms, get_ttl_ms
 from onceflow.engine.execution.commit_event_queue import EpochEnded, EpochListener
 from onceflow.engine.queries.commit_marker_reader import CommitMarkerReader
+from onceflow.engine.queries.query_positions import QueryPositions
 from onceflow.engine.queries.query_responses import (
     ResponseJson,
     build_response,
@@ -57,7 +58,7 @@ from onceflow.engine.tables.row_decoders import (
 )
 from onceflow.environment import env
 from onceflow.errors import OnceflowError, Unanswered
-from onceflow.http.query_api import InputPosition, QueryClient, StateQuery
+from onceflow.http.query_api import QueryClient, StateQuery
 from onceflow.http.query_thread_bridge import PendingQuery
 from onceflow.ids import LEADER_SUFFIX, CommitEpoch, Incarnation, Partition, TaskId
 from onceflow.kafka.committed_offsets import OffsetReadConsistency
@@ -115,6 +116,14 @@ class QueryService(EpochListener):
     def __post_init__(self) -> None:
         self.stable = CommitMarkerReader(self.clients, OffsetReadConsistency.PROVEN)
         self._latest = CommitMarkerReader(self.clients, OffsetReadConsistency.LATEST)
+        self._positions = QueryPositions(
+            context=self.context,
+            clients=self.clients,
+            offset_backup=self.offset_backup,
+            inbox=self.inbox,
+            latest=self._latest,
+            wait_for_epoch_end=self._wait_for_epoch_end,
+        )
         self._owners: dict[TaskId, Incarnation] = {}
         self.directory = QueryRoutingDirectory({}, frozenset())
         self.workers: QueryClient | None = None
@@ -139,6 +148,7 @@ class QueryService(EpochListener):
         committed. Otherwise later transactions would write those records again.
         """
         self.offset_backup.store.mark_committed()
+        self._positions.on_commit(ended)
         self.on_abort(ended)
 
     def on_abort(self, ended: EpochEnded) -> None:
@@ -189,11 +199,22 @@ class QueryService(EpochListener):
         target = self.resolve_queried_table(query.table)
         self._validate_query(target, query)
         try:
+            if self._positions.is_inconclusive(query.after):
+                return await self._query_as_strong_read(target, query, until_s)
             return await self._dispatch_query(target, query, until_s)
         except Unanswered:
             raise
         except OnceflowError as error:
             raise to_client_error(error) from error
+
+    async def _query_as_strong_read(
+        self, target: QueryTarget, query: StateQuery, until_s: float
+    ) -> ResponseJson:
+        """Execute a query whose position is inconclusive; see `query_positions`."""
+        if not await self._positions.wait_until_committed(query.after, until_s):
+            raise Unanswered(503, "The records in after= are not committed yet.")
+        strong = query._replace(after=(), read=ReadConsistency.STRONG)
+        return await self._dispatch_query(target, strong, until_s) | {"read": query.read}
 
     def handle_http_query(self, pending: PendingQuery) -> None:
         """Answer an interactive query that the HTTP thread has passed to the event loop."""
@@ -234,6 +255,7 @@ class QueryService(EpochListener):
             or not self.is_partition_local(target, task.number)
             or self.is_scattered(target.name)
             or any(committed.get(Partition(*at[:2]), 0) <= at.offset for at in query.after)
+            or self._positions.is_inconclusive(query.after)
         ):
             return None
         copy = StoredTablePartition(store, target.name)
@@ -301,11 +323,7 @@ class QueryService(EpochListener):
         is_versioned = isinstance(target.shape, VersionedRowDecoder)
         if query.at_ms is not None and (not is_versioned or query.key is None):
             raise Unanswered(400, "at= requires a key and a versioned table (history=).")
-        unknown = {
-            each.topic for each in query.after
-        } - self.context.topology.partition_counts.keys()
-        if unknown:
-            raise Unanswered(400, "after= specifies a topic that the application does not read.")
+        self._positions.check_topics(query.after)
         if query.after and query.read is ReadConsistency.EVENTUAL:
             raise Unanswered(
                 400,
@@ -548,7 +566,7 @@ class QueryService(EpochListener):
     ) -> ResponseJson | None:
         """Read a local partition; return None if this worker does not own it, or on timeout."""
         task = TaskId(target.partition_count, number)
-        if not await self._wait_until_committed(query.after, until_s):
+        if not await self._positions.wait_until_committed(query.after, until_s):
             return None
         if query.read is ReadConsistency.STRONG and not await self._verify_task_ownership(
             task, until_s
@@ -597,7 +615,8 @@ class QueryService(EpochListener):
         if is_here:
             after = self._after.get(copy.store)
             if after is None:
-                after = self._after[copy.store] = self._format_committed_offsets(task)
+                after = self._positions.format_committed(self.tasks.open[task].partitions)
+                self._after[copy.store] = after
             as_of["after"] = after
         else:
             is_replica = self.tasks.get_store(task) is not copy.store
@@ -608,35 +627,6 @@ class QueryService(EpochListener):
             )
             as_of["age_ms"] = None if complete_ms is None else max(0, wall_ms() - complete_ms)
         return as_of
-
-    def _format_committed_offsets(self, task: TaskId) -> str:
-        """Return an ``after=`` value that names the last records that a task has committed.
-
-        The value has one ``topic:partition:offset`` item per input partition, such as
-        ``orders:0:41,refunds:0:7``. Each offset is the committed offset minus one. Partitions
-        without committed records are left out.
-        """
-        committed = self.inbox.machine.committed_offsets
-        inputs = sorted(self.tasks.open[task].partitions)
-        at = ((p, committed.get(p, 0)) for p in inputs if not p.topic.endswith(LEADER_SUFFIX))
-        return ",".join(str(InputPosition(*p, end - 1)) for p, end in at if end > 0)
-
-    async def _wait_until_committed(self, after: Iterable[InputPosition], until_s: float) -> bool:
-        """Wait until these input positions are committed; return False on timeout."""
-        for topic, number, offset in after:
-            partition = Partition(topic, number)
-            while (await self._get_committed_offset(partition)) <= offset:
-                if not await self._wait_for_epoch_end(until_s):
-                    return False
-        return True
-
-    async def _get_committed_offset(self, partition: Partition) -> int:
-        own = self.inbox.machine.committed_offsets.get(partition)
-        if own is not None:
-            return own
-        # A LATEST read returns only committed offsets. A stable read would wait for another
-        # worker's transaction, and delay all strong queries.
-        return (await self._latest.read([partition]))[partition].offset or 0
 
     async def _verify_task_ownership(self, task: TaskId, until_s: float) -> bool:
         """Return whether this worker still owns a task, so that it may answer a query.
@@ -665,7 +655,10 @@ class QueryService(EpochListener):
         committed it. Return None if the task is not open on this worker.
         """
         here = self.tasks.open.get(task)
-        return None if here is None else min(here.partitions)
+        if here is None:
+            return None
+        deletable = self.context.topology.matched_ids  # A deletion takes the markers away.
+        return min(here.partitions, key=lambda each: (each.topic in deletable, each))
 
     def get_ownership_from_marker(
         self, marker: CommitMarker | None, partial_epoch: CommitEpoch | None = None

@@ -63,7 +63,8 @@ async def _look_up_key(
     codec: _LookupCodec,
     request: LookupRequest,
 ) -> Found:
-    window_ms, after, window_type = _to_ms(request.window), request.after, _window_type(source)
+    window_ms = _to_ms(request.window)
+    window_type = _window_type(source)
     query = StateQuery(
         table=source.name,
         key=codec.encode_key(request.key).hex(),
@@ -71,7 +72,7 @@ async def _look_up_key(
         at_ms=_to_ms(request.at),
         from_ms=None if window_ms is None else window_ms - window_type.lookback_ms,
         to_ms=window_ms,
-        after=tuple(map(InputPosition.parse, after.split(","))) if after else (),
+        after=InputPosition.parse_list(request.after),
         wait_s=request.wait_s,
         limit=STATE_ROWS_MAX,
         is_encoded=True,
@@ -94,7 +95,8 @@ async def _look_up_key(
         if len(rows) < STATE_ROWS_MAX:
             valued = _select_current_rows(window_type, found, now_ms)
         else:  # The response ends before the newest windows.
-            present = request._replace(window=now_ms / 1000, after=reflected)
+            after = "" if query.read is ReadConsistency.EVENTUAL else reflected
+            present = request._replace(window=now_ms / 1000, after=after)
             valued = (await _look_up_key(execute, source, codec, present)).rows
     return Found(results, reflected, valued[0].value if valued else None)
 

@@ -7,7 +7,7 @@ import json
 import socket
 import threading
 from concurrent.futures import Future
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -20,7 +20,7 @@ from onceflow.errors import ConfigError
 from onceflow.http import server as server_module
 from onceflow.http.access_control import HttpSecurity
 from onceflow.http.server import HttpDataSources, HttpServer, ListenAddress, ListenAddressOrigin
-from onceflow.limits import HTTP_CONNECTIONS_MAX, HTTP_LINE_BYTES_MAX
+from onceflow.limits import HTTP_BODY_BYTES_MAX, HTTP_CONNECTIONS_MAX, HTTP_HEADER_BYTES_MAX
 from onceflow.observe.diagnostics import Diagnostic
 from onceflow.observe.health import WorkerHealth
 from onceflow.observe.metric_definitions import DEAD_LETTERS
@@ -264,8 +264,28 @@ def test_a_connection_without_a_whole_request_is_closed(
 
 
 def test_an_overlong_header_is_rejected(server: HttpServer) -> None:
-    status, _, _ = get(server.port, "/", {"X-Long": "a" * (HTTP_LINE_BYTES_MAX + 1)})
+    status, _, _ = get(server.port, "/", {"X-Long": "a" * (HTTP_HEADER_BYTES_MAX + 1)})
     assert status == 400
+
+
+def test_a_request_line_may_hold_the_positions_of_many_topics(server: HttpServer) -> None:
+    assert get(server.port, "/metrics?after=" + "orders.de%3A0%3A1%2C" * 5000)[0] == 200
+
+
+@pytest.mark.parametrize("is_chunked", [False, True])
+@pytest.mark.parametrize(("excess_bytes", "status"), [(0, 200), (1, 413)])
+def test_a_body_is_limited(
+    server: HttpServer, *, is_chunked: bool, excess_bytes: int, status: int
+) -> None:
+    body = b"a" * (HTTP_BODY_BYTES_MAX + excess_bytes)
+    with closing(http.client.HTTPConnection("127.0.0.1", server.port, timeout=WAIT_S)) as client:
+        client.request("GET", "/metrics", body=iter([body]) if is_chunked else body)
+        assert client.getresponse().status == status
+
+
+def test_an_unfinished_body_times_out(server: HttpServer, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(server_module.limits, "HTTP_REQUEST_S_MAX", 0.01)
+    assert get(server.port, "/metrics", {"Content-Length": "1"})[0] == 408
 
 
 @pytest.mark.parametrize(
