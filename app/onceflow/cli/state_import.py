@@ -296,8 +296,8 @@ def _build_document(job: TableImport, table: str, *, is_executed: bool) -> dict[
             {
                 "topic": each.topic,
                 "partitioner": each.partitioner,
-                "sampled_keys": len(each.sampled),
-                "in_file": len(each.matched),
+                "sampled_keys": len(each.agreement.keys),
+                "in_file": len(each.agreement.matched),
             }
             for each in job.placements
         ],

@@ -165,6 +165,89 @@ def import_of_bad_files(shop):
 
 
 @dataclass
+class Payment:
+    account: str
+    cents: int
+
+
+async def fetch_account(payment):
+    return payment["account"]
+
+
+def declare_ways_to_a_key(app):
+    """Declare tables whose keys are those of the records, a field, or a function's result."""
+
+    def book(name, source, key, **options):
+        table = app.Table(name, default=int, key_type=str, **options)
+
+        async def write(stream):
+            async for event in stream.events():
+                table[key(event)] += 1
+
+        app.agent(source, name=name)(write)
+
+    single, payments = app.topic("single", key_type=str), topic(app, "payments")
+    book("by_key", single, lambda event: event.key, partitions=1)
+    unkeyed = app.topic("unkeyed", key_type=str, value_type=Payment)
+    book("by_field", unkeyed, lambda event: event.value.account, partitions=1)
+    book("declared", app.group_by(payments, key="account", name="a"), lambda event: event.key)
+    inline, lowered, awaited = (
+        app.Table(name, default=int, key_type=str) for name in ("inline", "lowered", "awaited")
+    )
+
+    @app.agent(payments)
+    async def by_lambda(stream):
+        async for payment in stream.group_by(lambda each: each["account"], name="b"):
+            inline[payment["account"]] += 1
+
+    @app.agent(payments)
+    async def by_lower_case(stream):
+        async for payment in stream.group_by(lambda each: each["account"].lower(), name="c"):
+            lowered[payment["account"].lower()] += 1
+
+    @app.agent(payments)
+    async def by_coroutine(stream):
+        async for payment in stream.group_by(fetch_account, name="d"):
+            awaited[payment["account"]] += 1
+
+
+@follows()
+def import_of_respelled_keys(shop):
+    shop.deploy(declare_ways_to_a_key)
+    accounts = [f"00{n}X" for n in range(400, 410)]
+    for name in ("single", "unkeyed"):
+        shop.kafka.create_topic(name, 1, {})
+    for account in accounts:
+        value = json.dumps({"account": account, "cents": int(account[:-1])}).encode()
+        shop.kafka.append("single", account.encode(), b"1")
+        shop.kafka.append("unkeyed", None, value)
+        shop.kafka.append("payments", b"shop", value)
+
+    def run(table, spell, code, options=""):
+        rows = dict.fromkeys(map(spell, accounts), 1)
+        return shop.run(f"{export(shop, rows, table)} --to kept {options}", code)
+
+    for table in ("by_key", "by_field", "declared", "inline", "awaited"):
+        error = run(table, lambda each: each.lstrip("0"), 2)
+        assert "b'00400X' is not in the file" in error, (table, error)
+        run(table, str, 0)
+    assert "b'00400x' is not in the file" in run("lowered", str, 2)
+    assert "none of the 10 newest" in run("lowered", "no{}".format, 2)
+    run("lowered", str.lower, 0)
+    assert "none of the 10 newest" in run("by_key", "no{}".format, 2, "--existing replace")
+    run("by_key", "{}.0".format, 0, "--existing replace --record-key same")
+
+
+@follows()
+def merge_of_respelled_keys(shop):
+    shop.run(f"{export(shop, {'007': 1})} {JAVA}")
+    merge = f"{JAVA} --existing merge"
+    assert "The table's keys seem to differ" in shop.run(f"{export(shop, {'7': 2})} {merge}", 2)
+    shop.pay()
+    shop.run(f"{export(shop, {'007': 2})} {merge} --to kept")
+
+
+@dataclass
 class Account:
     cents: Decimal
     opened: date

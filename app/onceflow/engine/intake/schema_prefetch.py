@@ -101,7 +101,7 @@ def iter_schema_uses(
                 yield part, uses
 
 
-def _find_missing_schemas(
+def find_missing_schemas(
     context: WorkerContext, codecs: RegistryCodecs | None, run: RecordRun
 ) -> set[bytes]:
     lacking: set[bytes] = set()
@@ -121,7 +121,7 @@ async def fetch_missing_schemas(
     context: WorkerContext, codecs: Mapping[str, RegistryCodecs], run: RecordRun
 ) -> None:
     """Fetch the unknown schemas of records that pass no queue. Wait out a registry's outage."""
-    lacking = sorted(_find_missing_schemas(context, codecs.get(run.topic), run))
+    lacking = sorted(find_missing_schemas(context, codecs.get(run.topic), run))
     while lacking:
         try:
             await asyncio.to_thread(context.schemas.fetch_schema, lacking[-1])
@@ -203,7 +203,7 @@ class SchemaPrefetcher:
 
     def request_missing_schemas(self, run: RecordRun) -> set[bytes]:
         """Start fetching the unknown schemas that these records need, and return their ids."""
-        lacking = _find_missing_schemas(self._context, self._codecs.get(run.topic), run)
+        lacking = find_missing_schemas(self._context, self._codecs.get(run.topic), run)
         for prefix in lacking - self._fetching:
             self._fetching.add(prefix)
             self._inbox.spawn(self._fetch_schema(prefix))

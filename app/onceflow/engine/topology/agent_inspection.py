@@ -93,6 +93,7 @@ class ObjectsUsedByCode:
         objects: The objects that the code refers to by name, without duplicates.
         groupings: The ``group_by`` calls whose repartition topic could be determined from the code.
         grouping_keys: The key of each ``group_by`` call; see `describe_grouping_key`.
+        grouping_arguments: For each such key, a function that evaluates it. It may raise anything.
         returned_names: See `TableUsage.returned`.
         has_unknown_groups: Whether the repartition topic of any ``group_by`` call could not be
             determined.
@@ -106,6 +107,7 @@ class ObjectsUsedByCode:
     objects: list[Any] = field(default_factory=list[Any])
     groupings: list[GroupByCall] = field(default_factory=list[GroupByCall])
     grouping_keys: list[str] = field(default_factory=list[str])
+    grouping_arguments: list[Callable[[], Any]] = field(default_factory=list[Callable[[], Any]])
     returned_names: set[str] = field(default_factory=set[str])
     has_unknown_groups: bool = False
     may_change_partitions: bool = False
@@ -312,6 +314,7 @@ def _add_key(node: ast.expr | None, known: dict[str, Any], found: ObjectsUsedByC
     key = code or _evaluate_constant(node, known)
     described = describe_key_code(code, known) if code else describe_grouping_key(key)
     found.grouping_keys.append(described)
+    found.grouping_arguments.append(lambda: eval(code, known) if code else key)  # noqa: S307 - the agent's own code
     found.returned_names |= find_returned_names(key)
 
 

@@ -8,18 +8,24 @@ assumed. They come from ``group_by``, from the newest records, or from the user.
 from __future__ import annotations
 
 import asyncio
+import inspect
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from datetime import date
+from numbers import Number
 from typing import Any, Final, NamedTuple, cast
+from uuid import UUID
 
 from onceflow.decisions.dataflow import AGENT, CALLBACK, Access, find_transitive_closure
 from onceflow.engine.adapter.joins import find_declared_topic
+from onceflow.engine.adapter.repartition import build_key_function
 from onceflow.engine.clients.topic_creation import (
     BY_ID_SUFFIX,
     DEDUPLICATED_SUFFIX,
     REPARTITION_SUFFIX,
 )
+from onceflow.engine.intake.schema_prefetch import find_missing_schemas
 from onceflow.engine.runtime.runtime import EngineRuntime
 from onceflow.engine.stores.table_base import StoredTable
 from onceflow.engine.topology.agent_inspection import get_topic_names
@@ -27,6 +33,13 @@ from onceflow.errors import ConfigError
 from onceflow.ids import Partition
 from onceflow.kafka.changelog_reader import open_reader_pool, read_to_end
 from onceflow.kafka.partitioner import PARTITIONERS
+from onceflow.kafka.records import RecordRun
+from onceflow.operate.state_import.key_comparison import (
+    KeyAgreement,
+    KeyComparison,
+    iter_fields,
+    spell_key,
+)
 from onceflow.operate.stopped_app.state import StoppedAppState
 from onceflow.serialization.tables.key_equality import encode_canonical_key, encode_key_json
 from onceflow.state.window_key_codec import to_record_key
@@ -34,6 +47,9 @@ from onceflow.state.window_key_codec import to_record_key
 NO_TOPIC: Final = "none"
 _SAMPLED_OFFSETS: Final = 500
 """How many offsets are read at the end of each partition."""
+
+_FIELDS_MAX: Final = 200
+"""How many fields of the records are compared with the imported keys."""
 
 _ODDS_MIN: Final = 1000
 """A partitioner is recognized if another would fit the sample at most once in so many cases."""
@@ -57,11 +73,19 @@ class PlacementOptions:
 
 
 class TableInput(NamedTuple):
-    """A topic whose partitions select those of a table. ``channel`` has the codecs of its keys."""
+    """A topic whose partitions select those of a table. ``channel`` has the codecs of its keys.
+
+    Behind ``group_by``, ``origins`` are the topics before it, and ``load_key`` evaluates its key.
+    """
 
     name: str
     channel: Any
-    is_grouped: bool
+    origins: Sequence[TableInput] = ()
+    load_key: Callable[[], Any] | None = None
+
+    @property
+    def is_grouped(self) -> bool:
+        return self.load_key is not None
 
     @property
     def key_type(self) -> Any:
@@ -101,7 +125,10 @@ def _list_inputs(runtime: EngineRuntime, agent: Any) -> list[TableInput]:
     if runtime.graph.may_repartition(agent.name):
         grouped, code = [*runtime.graph.predict_group_by_topics(agent)], agent.referenced_objects
         is_known = len(grouped) == 1 and not (code.has_unknown_groups or code.may_feed_others)
-        return [TableInput(grouped[0], agent.input, is_grouped=True)] if is_known else []
+        if not is_known:
+            return []
+        origins = _list_origins(runtime, agent)
+        return [TableInput(grouped[0], agent.input, origins, code.grouping_arguments[-1])]
     return [_describe_topic(runtime, each) for each in get_topic_names(agent.input)]
 
 
@@ -112,8 +139,18 @@ def _describe_topic(runtime: EngineRuntime, name: str) -> TableInput:
         name = min(graph.origins[name])
         if name.endswith(BY_ID_SUFFIX):
             name = min(graph.origins[name])
-    is_grouped = name.endswith(tuple(each + REPARTITION_SUFFIX for each in graph.groupings))
-    return TableInput(name, find_declared_topic(runtime.app, name), is_grouped)
+    channel = find_declared_topic(runtime.app, name)
+    writers = [each for each in graph.groupings if name.endswith(each + REPARTITION_SUFFIX)]
+    if not writers:
+        return TableInput(name, channel)
+    writer = max(writers, key=len)
+    origins = _list_origins(runtime, cast("Any", runtime.app).agents[writer])
+    return TableInput(name, channel, origins, lambda: graph.groupings[writer][0])
+
+
+def _list_origins(runtime: EngineRuntime, agent: Any) -> list[TableInput]:
+    topics = [_describe_topic(runtime, each) for each in get_topic_names(agent.input)]
+    return [origin for each in topics for origin in each.origins or [each]]
 
 
 class _Sighting(NamedTuple):
@@ -138,7 +175,7 @@ class InputPlacement:
         count: int,
         options: PlacementOptions,
         state: StoppedAppState,
-        stored: Iterable[tuple[int, Any]],
+        stored: Sequence[tuple[int, Any]],
     ) -> None:
         self.topic = source.name
         self._source, self._count, self._options = source, count, options
@@ -146,41 +183,84 @@ class InputPlacement:
         self._has_schema = schemas is not None and schemas.keys is not None
         if self.topic in source.channel.topics:
             asyncio.run(source.channel.resolve_key_quoting())
-        records = {*_sample_records(runtime, self.topic, state)} if count > 1 else set[_Sighting]()
+        records = {*_sample_keys(runtime, self.topic, state)} if count > 1 else set[_Sighting]()
         entries = {
             _Sighting(self._encode(k), n, is_binding=True, subject="entry") for n, k in stored
         }
         self.partitioner = self._choose_partitioner(sorted(records | entries, key=repr))
         self._hash = PARTITIONERS[self.partitioner]
-        self.sampled = {each.key for each in records if each.key is not None}
-        self.matched: set[bytes] = set()
-        self._by_loose_form = {_loosen(each): each for each in sorted(self.sampled)}
-        self._similar: dict[bytes, bytes] = {}
+        keys = {each.key for each in records if each.key is not None}
+        fields: list[set[bytes]] = []
+        if (count == 1 or source.is_grouped) and not options.is_confirmed:
+            computed, fields = self._sample_contents(runtime, state)
+            keys |= computed
+        self._has_record_keys = bool(keys)
+        # With one partition, a table need not have the keys of its records.
+        self._uses_fields = count == 1 or not keys
+        self._with_records = KeyComparison(keys, fields if self._uses_fields else ())
+        self._with_entries = KeyComparison({spell_key(key) for _, key in stored})
+
+    def _sample_contents(
+        self, runtime: EngineRuntime, state: StoppedAppState
+    ) -> tuple[set[bytes], list[set[bytes]]]:
+        """Return the newest records' keys behind any ``group_by``, and their fields."""
+        load_key = self._source.load_key
+        spell = spell_key if self._count == 1 else self._encode
+        keys: set[bytes] = set()
+        fields: dict[object, set[bytes]] = {}
+        for origin in self._source.origins or [self._source]:
+            for key, value in _sample_decoded(runtime, origin, state):
+                used = key if load_key is None else _call_key_function(load_key, value)
+                if used is not None:
+                    with suppress(TypeError, ValueError):  # The agent would fail too.
+                        keys.add(spell(used))
+                for path, spelled in iter_fields({"key": key, "value": value}, ()):
+                    if path in fields or len(fields) < _FIELDS_MAX:
+                        fields.setdefault(path, set()).add(spelled)
+        return keys, [*fields.values()]
 
     def place(self, key: Any) -> int:
         """Return the partition of a table key."""
         raw = self._encode(key)
-        if raw in self.sampled:
-            self.matched.add(raw)
-        elif (similar := self._by_loose_form.get(_loosen(raw))) is not None:
-            self._similar[similar] = raw
+        if isinstance(key, Number | UUID | date):
+            compared = spell_key(key) if self._uses_fields else raw
+            self._with_records.add(compared, has_form=not self._uses_fields)
+        else:
+            spelled = spell_key(key)
+            self._with_records.add(spelled if self._uses_fields else raw)
+            self._with_entries.add(spelled)
         return self._hash(raw, self._count)
 
-    def check_keys_match_records(self, example: Any) -> None:
-        """Raise `ConfigError` if the placed keys do not look like those of the newest records."""
-        if self._options.is_confirmed or not self.sampled:
+    @property
+    def agreement(self) -> KeyAgreement:
+        """How the placed keys compare with those of the newest records."""
+        return self._with_records.find_closest()
+
+    def check_keys_match(self, example: Any, *, is_correction: bool) -> None:
+        """Raise `ConfigError` if the placed keys do not look like those that are in use.
+
+        ``is_correction`` says that the file is merged into entries with some of its keys.
+        """
+        if self._options.is_confirmed:
             return
-        if others := self._similar.keys() - self.matched:
-            cause = f"{min(others)!r} is not in the file, which has {self._similar[min(others)]!r}"
-        elif not self.matched:
+        subject = f"record keys of {self.topic}"
+        keys, matched, respelled = self.agreement
+        if not respelled and (respelled := self._with_entries.find_closest().respelled):
+            subject = "table's keys"
+        if respelled:
             cause = (
-                f"none of the {len(self.sampled):,} newest, such as {min(self.sampled)!r}, is in "
-                f"the file, which has {self._encode(example)!r}"
+                f"{min(respelled)!r} is not in the file, which has {respelled[min(respelled)]!r}"
+            )
+        elif self._has_record_keys and not matched and not is_correction:
+            spelled = spell_key(example) if self._uses_fields else self._encode(example)
+            cause = (
+                f"none of the {len(keys):,} newest, such as {min(keys)!r:.200}, is in the file, "
+                f"which has {spelled!r:.200}"
             )
         else:
             return
         raise ConfigError(
-            f"The record keys of {self.topic} seem to differ from the imported keys: {cause}. "
+            f"The {subject} seem to differ from the imported keys: {cause}. "
             "Nothing was changed. Correct the file if it has lost leading zeros. If records have "
             "other keys than their entries, add --record-key MODULE:FUNCTION. If these are simply "
             f"different entries, add --record-key same. {_SEE}"
@@ -241,25 +321,50 @@ class InputPlacement:
         )
 
 
-def _loosen(key: bytes) -> bytes:
-    """Drop what exports and producers tend to spell differently."""
-    return key.translate(None, b'" -').lstrip(b"0").lower()
+def _call_key_function(load_key: Callable[[], Any], value: Any) -> Any:
+    """Return the key that ``group_by`` gives a value, or None if that needs a running agent."""
+    try:
+        key = build_key_function(load_key())(value)
+    except Exception:  # noqa: BLE001 - the user's function may raise anything
+        return None
+    return key.close() if inspect.iscoroutine(key) else key
 
 
-def _sample_records(
+def _sample_keys(runtime: EngineRuntime, topic: str, state: StoppedAppState) -> Iterator[_Sighting]:
+    for partition, run, indexes in _read_newest(runtime, topic, state):
+        unread = state.committed[partition].offset or 0
+        for index in indexes:
+            yield _Sighting(run.keys[index], partition.number, run.offsets[index] >= unread)
+
+
+def _sample_decoded(
+    runtime: EngineRuntime, source: TableInput, state: StoppedAppState
+) -> Iterator[tuple[Any, Any]]:
+    """Yield the keys and values of the newest records, with None for what cannot be decoded."""
+    context, codecs = runtime.context, source.channel.codecs
+    registered = runtime.topic_registry.schema_topics.get(source.name)
+    for _, run, indexes in _read_newest(runtime, source.name, state):
+        for prefix in find_missing_schemas(context, registered, run):
+            context.schemas.fetch_schema(prefix)
+        for index in indexes:
+            key = None
+            value = None
+            with suppress(Exception):  # The user's classes may raise anything.
+                key = codecs.decode_key(run.keys[index])
+            with suppress(Exception):
+                value = codecs.decode_value(run.values[index])
+            yield key, value
+
+
+def _read_newest(
     runtime: EngineRuntime, topic: str, state: StoppedAppState
-) -> Iterator[_Sighting]:
+) -> Iterator[tuple[Partition, RecordRun, list[int]]]:
+    """Yield the runs at the end of each partition, with the indexes of the sampled records."""
     with open_reader_pool(runtime.clients.config) as pool:
         for partition, (low, high, _) in state.bounds.items():
-            if partition.topic == topic and low < high:
-                start = max(low, high - _SAMPLED_OFFSETS)
-                unread = state.committed[partition].offset or 0
-                yield from _read_keys(pool, partition, range(start, high), unread)
-
-
-def _read_keys(pool: Any, partition: Partition, span: range, unread: int) -> Iterator[_Sighting]:
-    for runs, _ in read_to_end(pool, partition, span.start, skips_deleted=True):
-        for run in runs:
-            for key, offset in zip(run.keys, run.offsets, strict=True):
-                if offset in span:
-                    yield _Sighting(key, partition.number, offset >= unread)
+            span = range(max(low, high - _SAMPLED_OFFSETS), high)
+            if partition.topic != topic or not span:
+                continue
+            for runs, _ in read_to_end(pool, partition, span.start, skips_deleted=True):
+                for run in runs:
+                    yield partition, run, [n for n, at in enumerate(run.offsets) if at in span]

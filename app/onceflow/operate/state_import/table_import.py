@@ -147,16 +147,18 @@ class TableImport:
         for step, _ in enumerate(self.staged.compare(stored, request.existing)):
             if not step % _PROGRESS_ROWS or not self.staged.samples:
                 report(f"comparing with the table: {pluralize(self.staged.counts.total(), 'key')}")
+        is_merge, counts = request.existing is ExistingEntries.MERGE, self.staged.counts
+        has_known_keys = counts["changed"] + counts["unchanged"] > 0
         for placement in self.placements:
-            placement.check_keys_match_records(key)
-            if self._count > 1 and not placement.matched:
+            placement.check_keys_match(key, is_correction=is_merge and has_known_keys)
+            if self._count > 1 and not placement.agreement.matched:
                 self.warnings.append(
                     f"No record of {placement.topic} confirms that its keys are those of the "
                     "file. Agents find an entry only for records with its key."
                 )
         self.plan = self._plan_offsets(state)
         # A merge into existing state is a correction, which need not include the latest input.
-        is_correction = request.existing is ExistingEntries.MERGE and request.end == ExportEnd()
+        is_correction = is_merge and request.end == ExportEnd()
         written_ms = None if is_correction else int(request.file.path.stat().st_mtime * 1000)
         planner = self._create_planner(state)
         harms = asyncio.run(planner.find_harms(self.plan, written_ms))

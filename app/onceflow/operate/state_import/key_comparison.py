@@ -1,0 +1,95 @@
+"""Compares imported keys with keys that are in use, to find those that differ only in form."""
+
+from __future__ import annotations
+
+import re
+import unicodedata
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from typing import Any, Final, NamedTuple, cast
+
+from onceflow.serialization.models.type_inspection import get_field_values
+from onceflow.serialization.tables.key_equality import encode_canonical_key
+from onceflow.state.window_key_codec import to_record_key
+
+_FIELD_DEPTH_MAX: Final = 3
+_FIELD_BYTES_MAX: Final = 200
+"""A longer field is not taken for a key, which limits the memory of a sample."""
+
+_DECORATION: Final = re.compile(r"""[ "'{}()+-]""")
+_PADDING: Final = re.compile(r"^0+|(?<![0-9.])0+(?=[0-9])|(?<=[0-9])\.0+(?![0-9.])")
+
+
+class KeyAgreement(NamedTuple):
+    """How the imported keys compare with the ``keys`` of one source.
+
+    ``respelled`` maps those that the file has only in another form to that form.
+    """
+
+    keys: Collection[bytes]
+    matched: Collection[bytes]
+    respelled: Mapping[bytes, bytes]
+
+
+class KeyComparison:
+    """Compares keys with known ``keys``, and with ``fields`` from which agents may take theirs."""
+
+    def __init__(self, keys: Collection[bytes], fields: Iterable[Collection[bytes]] = ()) -> None:
+        self._sources = [keys, *fields]
+        self._by_loose_form: dict[str, set[bytes]] = {}
+        self._matched: set[bytes] = set()
+        self._similar: dict[bytes, bytes] = {}
+        for source in self._sources:
+            for key in source:
+                self._by_loose_form.setdefault(_loosen(key), set()).add(key)
+
+    def add(self, key: bytes, *, has_form: bool = True) -> None:
+        """Note an imported key. A number has no form if agents convert the sources to it."""
+        for known in self._by_loose_form.get(_loosen(key), ()) if self._by_loose_form else ():
+            if known == key or not has_form:
+                self._matched.add(known)
+            else:
+                self._similar[known] = key
+
+    def find_closest(self) -> KeyAgreement:
+        """Return the result for the source that shares the most keys with the file, in any form.
+
+        In a tie, the known keys win, and then the field that agrees best.
+        """
+        differing = self._similar.keys() - self._matched
+        found = [
+            KeyAgreement(
+                keys,
+                self._matched.intersection(keys),
+                {each: self._similar[each] for each in differing.intersection(keys)},
+            )
+            for keys in self._sources
+        ]
+        most = max(len(each.matched) + len(each.respelled) for each in found)
+        closest = [each for each in found if len(each.matched) + len(each.respelled) == most]
+        return found[0] if closest[0] is found[0] else min(closest, key=lambda e: len(e.respelled))
+
+
+def _loosen(key: bytes) -> str:
+    """Drop what exports and producers tend to spell differently."""
+    text = unicodedata.normalize("NFKC", key.decode(errors="surrogateescape"))
+    return _PADDING.sub("", _DECORATION.sub("", text)).casefold()
+
+
+def spell_key(key: Any) -> bytes:
+    """Return the text by which a key is compared if no serializer decides its form."""
+    try:
+        return key if isinstance(key, bytes) else to_record_key(encode_canonical_key(key))
+    except TypeError, ValueError:
+        return repr(key).encode()
+
+
+def iter_fields(value: Any, path: tuple[object, ...]) -> Iterator[tuple[object, bytes]]:
+    """Yield the path and the spelling of each part of a value that may be a key."""
+    members = cast("Any", value) if isinstance(value, Mapping) else get_field_values(value)
+    if members is not None:
+        for name, member in members.items() if len(path) <= _FIELD_DEPTH_MAX else ():
+            yield from iter_fields(member, (*path, name))
+    elif value is not None and not isinstance(value, list | set | bool):
+        spelled = spell_key(value)
+        if len(spelled) <= _FIELD_BYTES_MAX:
+            yield path, spelled

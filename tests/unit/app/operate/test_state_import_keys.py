@@ -1,0 +1,55 @@
+"""Imported keys that differ from those in use only in form are found, and no others."""
+
+from __future__ import annotations
+
+from uuid import UUID
+
+import pytest
+
+from onceflow.operate.state_import.key_comparison import KeyComparison, spell_key
+
+ID = UUID("0a1b2c3d-00e4-4f56-8a7b-00000000c0de")
+
+
+def compare(known, imported, *fields):
+    comparison = KeyComparison(
+        {*map(spell_key, known)}, [{*map(spell_key, each)} for each in fields]
+    )
+    for key in imported:
+        comparison.add(spell_key(key))
+    return comparison.find_closest()
+
+
+@pytest.mark.parametrize(
+    ("known", "imported"),
+    [
+        ("00417", "417"),
+        ("000", "0"),
+        ("ACC-007", "acc7"),
+        ("417", "417.0"),
+        ("+44 (20) 7946", "44207946"),
+        (ID, f"{{{ID}}}".upper()),
+        (ID, ID.hex),
+        (b'"ann"', "ann"),
+        ("Zo\xeb", "ZOE\u0308"),
+        (("eu", "007"), ("eu", "7")),
+    ],
+)
+def test_another_form_of_a_key_is_found(known, imported):
+    assert compare([known], [imported]).respelled == {spell_key(known): spell_key(imported)}
+    assert not compare([known], [imported, known]).respelled
+
+
+@pytest.mark.parametrize(
+    ("known", "imported"),
+    [("100", "10"), ("1.05", "1.5"), ("1.5", "15"), ((1, 23), (12, 3)), ("10.0.0.1", "10.1")],
+)
+def test_different_keys_are_not_confused(known, imported):
+    assert compare([known], [imported])[1:] == (set(), {})
+
+
+def test_the_field_that_shares_most_keys_decides():
+    accounts, amounts = ["007", "008"], [7, 99]
+    assert not compare([], accounts, amounts, accounts).respelled
+    assert compare([], ["7", "8"], amounts, accounts).respelled
+    assert compare(accounts, ["7", "8"], [7, 8]).respelled
