@@ -69,9 +69,9 @@ def test_the_schemas_of_pairs_are_those_of_their_values(unique):
     left, right = (app.topic(unique(name), value_serializer="avro") for name in ("a", "b"))
     pairs = SchemaPairCodec(left=left, right=right)
     values = [pack_joined_values(b"1", b"2"), pack_joined_values(b"3", None), None]
-    assert sorted(filter(None, pairs.iter_schema_payloads(values))) == [b"1", b"2", b"3"]
+    assert sorted(filter(None, list_payloads(pairs, values))) == [b"1", b"2", b"3"]
     nested = SchemaPairCodec(left=app.topic(unique("c"), value_serializer=pairs), right=right)
-    assert {*nested.iter_schema_payloads([pack_joined_values(values[0], b"4")])} == {
+    assert {*list_payloads(nested, [pack_joined_values(values[0], b"4")])} == {
         b"1",
         b"2",
         b"4",
@@ -136,3 +136,7 @@ async def test_a_table_rejects_registry_serializers_and_leaves_topic_schemas_unc
     table = app.Table("other", schema=shared)
     assert table.changelog_topic.value_serializer == "json"
     assert shared.value_serializer == "raw"
+
+
+def list_payloads(codec, values):
+    return [each for _, payloads in codec.iter_schema_payloads(values) for each in payloads]

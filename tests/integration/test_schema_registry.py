@@ -565,9 +565,11 @@ async def test_commands_check_classes_against_the_registry_and_decode_values(
         f"{missing}-value": FindingLevel.WARNING,
     }
     value = encode_schema_prefix(number) + b"\x06ann\x0a"
-    shown = decode_key_and_value(app, b"ann", value)
+    shown = decode_key_and_value(app, "orders", b"ann", value)
     assert shown == {"value_decoded": {"customer": "ann", "euros": 5}}
-    assert decode_key_and_value(app, value, value[:-1]) == {"key_decoded": shown["value_decoded"]}
+    assert decode_key_and_value(app, "orders", value, value[:-1]) == {
+        "key_decoded": shown["value_decoded"]
+    }
 
 
 SOURCE = """

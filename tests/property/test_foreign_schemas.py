@@ -14,6 +14,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from harness.sampling import examples
+from harness.schemas.serializers import fetch_schemas
 from harness.steps import limit_steps
 from onceflow.errors import ConfigError
 from onceflow.schemas import json_validation
@@ -36,7 +37,7 @@ class Having:
     def __init__(self, schema):
         self.schema = schema
 
-    def fetch_by_prefix(self, _):
+    def fetch_by_prefix(self, *_):
         return self.schema
 
     def fetch_latest(self, _):
@@ -48,9 +49,9 @@ def use(kind, text, value=b"", references=None):
     schemas = SchemaCache(lambda: Having(SchemaDefinition(kind, text, references or {})))
     unwritable = None
     with limit_steps(STEPS):
-        schemas.fetch_schema(PREFIX)
+        reader = fetch_schemas(schemas, PREFIX)
         with suppress(*SCHEMA_READ_ERRORS):
-            schemas.read(PREFIX + value)
+            reader.read(PREFIX + value)
         wish = SchemaWriterSpec("orders", "value", kind, None, None, lambda _: None, json_bytes)
         try:
             write = schemas.create_writer(wish)
@@ -59,7 +60,7 @@ def use(kind, text, value=b"", references=None):
         else:
             with suppress(Exception):
                 write({})
-    return schemas._unusable.get(PREFIX), unwritable
+    return next(iter(schemas.fetched._unusable.values()), None), unwritable
 
 
 def json_bytes(value):
@@ -182,19 +183,19 @@ def test_a_value_that_a_library_cannot_convert_is_unreadable():
         ("PROTOBUF", google, bytes([0, 10, len(nan)]) + nan, "number_value"),
     ):
         schemas = SchemaCache(lambda kind=kind, text=text: Having(SchemaDefinition(kind, text, {})))
-        schemas.fetch_schema(PREFIX)
+        reader = fetch_schemas(schemas, PREFIX)
         with pytest.raises(ValueError, match=reason):
-            schemas.read(PREFIX + value)
+            reader.read(PREFIX + value)
 
 
 def test_memory_for_absent_protobuf_fields_is_limited_by_the_value_size():
     fields = "".join(f"string f{at} = {at}; " for at in range(1, 301))
     text = f"message All {{ repeated Wide all = 1; }} message Wide {{ {fields} }}"
     schemas = SchemaCache(lambda: Having(SchemaDefinition("PROTOBUF", text, {})))
-    schemas.fetch_schema(PREFIX)
-    assert len(schemas.read(PREFIX + b"\0" + b"\x0a\0" * 500)["all"]) == 500
+    reader = fetch_schemas(schemas, PREFIX)
+    assert len(reader.read(PREFIX + b"\0" + b"\x0a\0" * 500)["all"]) == 500
     with pytest.raises(ValueError, match="too many fields: more than 176,048"):
-        schemas.read(PREFIX + b"\0" + b"\x0a\0" * 1_000)
+        reader.read(PREFIX + b"\0" + b"\x0a\0" * 1_000)
 
 
 def test_a_schema_already_parsed_by_fastavro_is_read():

@@ -13,6 +13,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from harness.sampling import examples
+from harness.schemas.serializers import fetch_schemas
 from harness.steps import limit_steps
 from onceflow.schemas.avro_reader import create_value_reader, parse_avro_schema
 from onceflow.schemas.avro_writer import create_data_loss_check, create_union_resolver
@@ -230,7 +231,7 @@ PROTO = 'syntax = "proto3"; message Tree { int64 value = 1; repeated Tree more =
 class Known:
     """A registry that has one schema per format."""
 
-    def fetch_by_prefix(self, prefix):
+    def fetch_by_prefix(self, prefix, _):
         texts = {
             encode_schema_prefix(1): SchemaDefinition("AVRO", json.dumps(RECURSIVE), {}),
             encode_schema_prefix(2): SchemaDefinition("PROTOBUF", PROTO, {}),
@@ -239,9 +240,7 @@ class Known:
         return texts.get(prefix)
 
 
-SCHEMAS = SchemaCache(Known)
-for number in (1, 2, 3, 4):
-    SCHEMAS.fetch_schema(encode_schema_prefix(number))
+READER = fetch_schemas(SchemaCache(Known), *map(encode_schema_prefix, (1, 2, 3, 4)))
 
 
 @given(
@@ -251,7 +250,7 @@ for number in (1, 2, 3, 4):
 )
 def test_arbitrary_bytes_are_decoded_or_fail_cleanly(prefix, rest, times):
     with suppress(*SCHEMA_READ_ERRORS):
-        SCHEMAS.read(prefix + rest * times)
+        READER.read(prefix + rest * times)
 
 
 def doubled(level=30):

@@ -266,8 +266,9 @@ def show(
         )
         raise typer.Exit(1)
     document = describe_dead_letter(dead_letter, dlq.read_receipts().get(dead_letter_id), dlq.topic)
+    topic = dead_letter.origin.topic if dead_letter.origin else dlq.topic
     try:
-        document |= decode_key_and_value(application, dead_letter.key, dead_letter.value)
+        document |= decode_key_and_value(application, topic, dead_letter.key, dead_letter.value)
     except OnceflowError as error:
         print_message(str(error))
     print_result(document, output, print_document)

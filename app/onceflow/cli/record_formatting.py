@@ -18,8 +18,7 @@ from onceflow.cli.shared_options import OutputOption
 from onceflow.engine.tables.row_decoders import decode_for_display
 from onceflow.kafka.records import RecordRun
 from onceflow.operate.records.json_records import build_record_document
-from onceflow.operate.schema_decoding import decode_with_schema
-from onceflow.schemas.schema_cache import SchemaCache
+from onceflow.operate.schema_decoding import TopicSchemas
 from onceflow.serialization.json_parsing import encode_plain_json
 from onceflow.text_sanitizing import format_one_line
 
@@ -72,7 +71,7 @@ def format_json_value(value: object) -> str:
 
 
 def print_polled_records(
-    run: RecordRun, indices: Iterable[int], output: OutputOption, schemas: SchemaCache | None
+    run: RecordRun, indices: Iterable[int], output: OutputOption, schemas: TopicSchemas | None
 ) -> None:
     """Print selected Kafka records, as text columns or as JSON.
 
@@ -87,8 +86,8 @@ def print_polled_records(
             print_lossless_json(build_record_document(run, index, schemas))
             continue
         key, value = (
-            _decode_for_display(run.keys[index], schemas),
-            _decode_for_display(run.values[index], schemas),
+            _decode_for_display("key", run.keys[index], schemas),
+            _decode_for_display("value", run.values[index], schemas),
         )
         location = f"{run.number}:{run.offsets[index]}"
         timestamp, key_text = (
@@ -98,6 +97,6 @@ def print_polled_records(
         print_text(f"{location:8} {timestamp}  {key_text}  {format_json_value(value)}")
 
 
-def _decode_for_display(raw: bytes | None, schemas: SchemaCache | None) -> Any:
-    decoded = None if schemas is None else decode_with_schema(schemas, raw)
+def _decode_for_display(part: str, raw: bytes | None, schemas: TopicSchemas | None) -> Any:
+    decoded = None if schemas is None else schemas.decode(part, raw)
     return decode_for_display(raw, is_json=True) if decoded is None else decoded

@@ -32,8 +32,9 @@ from onceflow.engine.execution.record_event import RecordEvent
 from onceflow.errors import ChangeEventError
 from onceflow.limits import ROW_SHAPES_MAX
 from onceflow.public_names import repr_error
+from onceflow.schemas.reader_schemas import ParsedAvroSchema
 from onceflow.schemas.registered_schema import get_schema_prefix
-from onceflow.schemas.schema_cache import SCHEMA_READ_ERRORS, ParsedAvroSchema
+from onceflow.schemas.schema_cache import SCHEMA_READ_ERRORS
 from onceflow.sinks.row_conversion import (
     Delete,
     Unchanged,
@@ -289,14 +290,18 @@ def _decode(event: RecordEvent[Any], part: str) -> tuple[_WrittenSchema, Any]:
     raw: bytes | None = getattr(event.message, part)
     if raw is None:
         return None, None
-    if (prefix := get_schema_prefix(raw)) is not None:
-        schemas = get_context(event.app).schemas
-        if prefix not in schemas.avro_schemas:
+    if get_schema_prefix(raw) is not None:
+        reader = get_context(event.app).schemas.fetched.get_reader(event.batch.run.topic, part)
+        try:
+            schema = reader.get_schema(raw)
+        except ValueError:
+            schema = None
+        if schema is None or schema.avro is None:
             raise ChangeEventError(
                 f"the record's {part} has a Schema Registry id, but no Avro schema was loaded for "
                 f'it. Declare the topic with {part}_serializer="avro", and use the Avro converter.'
             )
-        return schemas.avro_schemas[prefix], schemas.read(raw)
+        return schema.avro, schema.read(raw)
     try:
         found = _parse_with_schema(raw)
     except msgspec.DecodeError as error:

@@ -6,33 +6,47 @@ from collections.abc import Generator
 from contextlib import closing, contextmanager
 from typing import Any
 
+from onceflow.engine.intake.schema_prefetch import describe_schema_source
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.serde.sink_row_codec import format_nested_bytes
 from onceflow.engine.tables.row_decoders import decode_for_display
 from onceflow.operate.target_app import CommandTarget
 from onceflow.schemas.registered_schema import get_schema_prefix
-from onceflow.schemas.schema_cache import SCHEMA_READ_ERRORS, SchemaCache
+from onceflow.schemas.schema_cache import SCHEMA_READ_ERRORS
 from onceflow.serialization.topics.json_codec import write_json
 
 
-def decode_with_schema(schemas: SchemaCache, raw: bytes | None) -> Any:
-    """Decode a key or value into JSON-compatible data, using its Schema Registry schema.
+class TopicSchemas:
+    """Decodes the keys and values of one topic for display, as the application's agents would."""
 
-    Return None if no registered schema decodes it. This call does blocking I/O.
-    """
-    if raw is None or get_schema_prefix(raw) is None:
-        return None
-    for prefix in schemas.find_unknown_schema_prefixes([raw]):
-        schemas.fetch_schema(prefix)
-    try:
-        return decode_for_display(write_json(format_nested_bytes(schemas.read(raw))), is_json=True)
-    except SCHEMA_READ_ERRORS:
-        return None
+    def __init__(self, app: Any, topic: str) -> None:
+        self._app = app
+        self._topic = topic
+
+    def decode(self, part: str, raw: bytes | None) -> Any:
+        """Decode a "key" or "value" into JSON-compatible data, using its Schema Registry schema.
+
+        Return None if no registered schema decodes it. This call does blocking I/O.
+        """
+        if raw is None or get_schema_prefix(raw) is None:
+            return None
+        runtime = get_runtime(self._app)
+        schemas = runtime.context.schemas
+        codecs: Any = runtime.topic_registry.schema_topics.get(self._topic)
+        kind = None if codecs is None else getattr(codecs.described, f"{part}_type")
+        source = describe_schema_source(self._app, [self._topic], part, kind)
+        for request in schemas.find_unknown_schemas(source, [raw]):
+            schemas.fetch_schema(request)
+        try:
+            plain = schemas.fetched.get_reader(self._topic, part).read(raw)
+            return decode_for_display(write_json(format_nested_bytes(plain)), is_json=True)
+        except SCHEMA_READ_ERRORS:
+            return None
 
 
 @contextmanager
-def open_topic_schemas(target: CommandTarget, topic: str) -> Generator[SchemaCache | None]:
-    """Yield the schema cache if the application uses the registry for this topic, else None."""
+def open_topic_schemas(target: CommandTarget, topic: str) -> Generator[TopicSchemas | None]:
+    """Yield a topic's schemas if the application uses the registry for it, else None."""
     runtime = target.runtime
     if (
         runtime is None
@@ -41,12 +55,14 @@ def open_topic_schemas(target: CommandTarget, topic: str) -> Generator[SchemaCac
     ):
         yield None
         return
-    with closing(runtime.context.schemas) as schemas:
-        yield schemas
+    with closing(runtime.context.schemas):
+        yield TopicSchemas(runtime.app, topic)
 
 
-def decode_key_and_value(app: Any, key: bytes | None, value: bytes | None) -> dict[str, Any]:
-    """Decode a record's key and value with their Schema Registry schemas.
+def decode_key_and_value(
+    app: Any, topic: str, key: bytes | None, value: bytes | None
+) -> dict[str, Any]:
+    """Decode the key and value of a record of ``topic`` with their Schema Registry schemas.
 
     Return a dict with ``key_decoded`` and ``value_decoded``. An item is omitted if no registered
     schema can decode it.
@@ -54,9 +70,10 @@ def decode_key_and_value(app: Any, key: bytes | None, value: bytes | None) -> di
     runtime = get_runtime(app)
     if runtime.context.settings.schema_registry is None:
         return {}
-    with closing(runtime.context.schemas) as schemas:
+    schemas = TopicSchemas(app, topic)
+    with closing(runtime.context.schemas):
         found = {
-            "key_decoded": decode_with_schema(schemas, key),
-            "value_decoded": decode_with_schema(schemas, value),
+            "key_decoded": schemas.decode("key", key),
+            "value_decoded": schemas.decode("value", value),
         }
     return {name: part for name, part in found.items() if part is not None}

@@ -1,7 +1,9 @@
 """Reads and writes Avro, Protobuf and JSON Schema data with a Schema Registry.
 
-- ``schema_cache`` keeps a reader or writer function for each schema.
-- ``registry`` fetches schemas from the Schema Registry.
+- ``schema_cache`` fetches each schema once, and creates the functions that write with it.
+- ``reader_schemas`` keeps the functions that read, by topic.
+- ``registry`` fetches schemas from the Schema Registry, and ``schema_contexts`` has the rules for
+  its contexts.
 - ``registered_schema`` parses the schema id at the start of a serialized value.
 - ``schema_generation`` derives schemas from classes.
 - ``avro_…``, ``json_…`` and ``proto…`` add the features that each format's library lacks.

@@ -55,12 +55,18 @@ class SchemaDefinition(NamedTuple):
         references: Maps the name of each referenced schema to its text. A schema comes after the
             schemas that it depends on.
         rules: The schema's data contract rules (``ruleSet``). `find_required_data_rule` reads them.
+        context: The registry's context in which the schema was found, if the registry names it.
     """
 
     kind: str
     text: str
     references: Mapping[str, str]
     rules: Mapping[str, Any] = NO_RULES
+    context: str | None = None
+
+    def is_same_schema(self, other: SchemaDefinition) -> bool:
+        """Return whether both definitions are equal, apart from their contexts."""
+        return self._replace(context=other.context) == other
 
 
 class RegisteredSchema(NamedTuple):

@@ -9,11 +9,12 @@ here; the caller must retry it.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Final, cast
-from urllib.parse import urlsplit
+from urllib.parse import quote, urlsplit
 from uuid import UUID
 
 from onceflow.environment import env
@@ -26,6 +27,12 @@ from onceflow.schemas.registered_schema import (
     PROTOBUF,
     RegisteredSchema,
     SchemaDefinition,
+)
+from onceflow.schemas.schema_contexts import (
+    DEFAULT_CONTEXT,
+    PIN_CONTEXT,
+    QualifiedSubject,
+    select_owning_contexts,
 )
 
 _REQUEST_TIMEOUT_S: Final = 10
@@ -43,6 +50,11 @@ _NOT_FOUND: Final = 404
 _UNAUTHENTICATED: Final = 401
 _ACCESS_DENIED: Final = (_UNAUTHENTICATED, 403)
 _SCHEMA_REJECTED: Final = (409, 422)
+_LATEST_VERSION: Final = -1
+
+
+class _MissingReferenceError(ValueError):
+    """A schema refers to a version that the registry does not have."""
 
 
 class RegistryClient:
@@ -71,6 +83,8 @@ class RegistryClient:
         self._library = schema_registry
         self.address = url.rpartition("@")[2]
         self._is_in_memory = url.startswith("mock://")
+        self._has_one_context = self._is_in_memory or "/contexts/" in self.address
+        """Whether all requests go to one context, so that an id needs no subject."""
         self._registered: dict[str, Any] = {}
         self._has_authenticated = env.was_restarted
         """Whether the registry has accepted the credentials before.
@@ -120,24 +134,119 @@ class RegistryClient:
                 "schema_registry; for Apicurio, it ends in /apis/ccompat/v7."
             )
 
-    def fetch_by_prefix(self, prefix: bytes) -> SchemaDefinition | None:
+    def fetch_by_prefix(self, prefix: bytes, subjects: Sequence[str]) -> SchemaDefinition | None:
         """Fetch the schema that is identified by the id or GUID at the start of a value.
 
-        Return None if the registry has no such schema. Raises the same errors as
-        `check_connection`.
+        ``subjects`` are those under which the value's producer may have registered the schema.
+        Return None if the registry has no such schema. Raise ValueError if the schema could be one
+        of several, and otherwise the same errors as `check_connection`.
         """
         if len(prefix) > _NUMBER_BYTES:
-            guid = str(UUID(bytes=prefix[1:]))
-            # Registries without GUIDs do not know this request either.
-            found = self._call_registry(
-                lambda: self._client.get_schema_by_guid(guid), is_known=False
-            )
-        else:
-            number = int.from_bytes(prefix[1:], "big")
-            if number > _NUMBER_MAX:
-                return None
+            return _require_one_schema(self._fetch_by_guid(UUID(bytes=prefix[1:]), subjects))
+        number = int.from_bytes(prefix[1:], "big")
+        if number > _NUMBER_MAX:
+            return None
+        return _require_one_schema(self._fetch_by_id(number, subjects))
+
+    def _fetch_by_id(self, number: int, subjects: Sequence[str]) -> list[SchemaDefinition]:
+        """Return each schema that an id may stand for in the topics of ``subjects``."""
+        if self._has_one_context:
             found = self._call_registry(lambda: self._client.get_schema(number))
-        return None if found is None else self._to_schema_definition(found)
+            return [] if found is None else [self._to_schema_definition(found, None)]
+        first = self._get_by_id(number, subjects[0])
+        if first is not None and [first.subject] == [*subjects]:
+            return [self._read_response(first)]
+        denial = None
+        try:
+            contexts = self._list_contexts()
+            if len(contexts) > 1:
+                return self._search_contexts(number, subjects, contexts)
+        except ConfigError as error:
+            contexts = []
+            denial = error
+        # A registry that does not list its contexts may have some nevertheless.
+        others = [] if contexts else [self._get_by_id(number, each) for each in subjects[1:]]
+        answers = [each for each in (first, *others) if each is not None]
+        owned = [e for e in answers if QualifiedSubject.parse(e.subject or "").name in subjects]
+        if denial is not None and not owned and any(each.subject for each in answers):
+            raise ConfigError(
+                f"The schema id {number} is not registered under the subject {subjects[0]}, so "
+                f"all contexts of the registry must be compared. {denial} {PIN_CONTEXT}."
+            ) from denial
+        # Some registries answer only if the id belongs to the subject that they are given.
+        found = owned or answers or filter(None, [self._get_by_id(number, "")])
+        return [*map(self._read_response, found)]
+
+    def _search_contexts(
+        self, number: int, subjects: Sequence[str], contexts: Iterable[str]
+    ) -> list[SchemaDefinition]:
+        """Return the schemas of an id in the contexts from which ``subjects`` may have it."""
+        registered: dict[str, list[str]] = {}
+        for context in contexts:
+            query = _build_subject_query(str(QualifiedSubject(context))) | {"deleted": True}
+            if names := self._get(f"schemas/ids/{number}/subjects", query):
+                registered[context] = names
+        chosen = select_owning_contexts(registered, subjects)
+        if not chosen:
+            # Records can be replicated sooner than their schemas.
+            for context in {*contexts} - registered.keys():
+                if any(self._has_subject(QualifiedSubject(context, each)) for each in subjects):
+                    return []
+            chosen = {*registered}
+        return [
+            self._to_schema_definition(found.schema, context)
+            for context in sorted(chosen)
+            if (found := self._get_by_id(number, str(QualifiedSubject(context)))) is not None
+        ]
+
+    def _fetch_by_guid(self, guid: UUID, subjects: Sequence[str]) -> list[SchemaDefinition]:
+        """Return each schema that a GUID may stand for in the topics of ``subjects``.
+
+        A GUID is valid in all contexts, but the references of its schema are not.
+        """
+        # Registries without GUIDs do not know this request either.
+        schema = self._call_registry(
+            lambda: self._client.get_schema_by_guid(str(guid)), is_known=False
+        )
+        if schema is None:
+            return []
+        contexts = self._list_contexts() if schema.references and not self._has_one_context else []
+        if len(contexts) <= 1:
+            return [self._to_schema_definition(schema, None)]
+        registered = {
+            context: [e for e in subjects if self._has_schema(QualifiedSubject(context, e), schema)]
+            for context in contexts
+        }
+        found: list[SchemaDefinition] = []
+        for context in sorted(select_owning_contexts(registered, subjects) or contexts):
+            with suppress(_MissingReferenceError):
+                found.append(self._to_schema_definition(schema, context))
+        return found
+
+    def _get(self, path: str, query: Mapping[str, object], *, is_known: bool = True) -> Any:
+        """Return the JSON response to a GET request, or None for "not found".
+
+        The library's methods drop the subject of a response, which names its context. They also
+        cache an id under the subject that was asked for, even if it belongs to another.
+        """
+        rest = self._client._rest_client  # noqa: SLF001 - see above
+        return self._call_registry(lambda: rest.get(path, {**query}), is_known=is_known)
+
+    def _get_by_id(self, number: int, subject: str) -> Any:
+        found = self._get(f"schemas/ids/{number}", _build_subject_query(subject))
+        return found and self._library.RegisteredSchema.from_dict(found)
+
+    def _list_contexts(self) -> list[str]:
+        return self._get("contexts", {}, is_known=False) or []
+
+    def _has_subject(self, subject: QualifiedSubject) -> bool:
+        return bool(self._get(f"subjects/{quote(str(subject), '')}/versions", {"deleted": True}))
+
+    def _has_schema(self, subject: QualifiedSubject, schema: Any) -> bool:
+        found = self._call_registry(
+            lambda: self._client.lookup_schema(str(subject), schema, deleted=True)
+        )
+        return found is not None and _get_context(found) == subject.context
 
     def fetch_latest(self, subject: str) -> RegisteredSchema | None:
         """Fetch the latest schema of a subject. Return None if the subject has no schema.
@@ -146,9 +255,7 @@ class RegistryClient:
         """
         found = self._call_registry(lambda: self._client.get_latest_version(subject))
         return (
-            None
-            if found is None
-            else RegisteredSchema(found.schema_id, self._to_schema_definition(found.schema))
+            None if found is None else RegisteredSchema(found.schema_id, self._read_response(found))
         )
 
     def register(self, subject: str, kind: str, text: str) -> int:
@@ -196,26 +303,43 @@ class RegistryClient:
             return self._client.lookup_schema(name, self._registered[name])
         return self._client.get_latest_version(name)
 
-    def _to_schema_definition(self, schema: Any) -> SchemaDefinition:
+    def _read_response(self, found: Any) -> SchemaDefinition:
+        return self._to_schema_definition(found.schema, _get_context(found))
+
+    def _to_schema_definition(self, schema: Any, context: str | None) -> SchemaDefinition:
+        """Fetch the references of a schema of ``context``, which is None if it is unknown."""
+        if self._has_one_context:
+            context = None
         references: dict[str, str] = {}
-        self._collect_references(schema, references)
+        self._collect_references(schema, context, references)
         rules = NO_RULES if schema.rule_set is None else schema.rule_set.to_dict()
         # Registries omit the schema type for Avro.
-        return SchemaDefinition(schema.schema_type or AVRO, schema.schema_str, references, rules)
+        kind = schema.schema_type or AVRO
+        return SchemaDefinition(kind, schema.schema_str, references, rules, context)
 
-    def _collect_references(self, schema: Any, references: dict[str, str]) -> None:
+    def _collect_references(
+        self, schema: Any, context: str | None, references: dict[str, str]
+    ) -> None:
         for each in schema.references or ():
             if each.name not in references:
-                found = self._call_registry(
-                    lambda each=each: self._client.get_version(each.subject, each.version)
-                )
-                if found is None:
-                    raise ValueError(
-                        f"the schema refers to the subject {each.subject}, which is not in the "
-                        "registry"
-                    )
-                self._collect_references(found.schema, references)
+                found = self._fetch_reference(each, context)
+                self._collect_references(found.schema, _get_context(found), references)
                 references[each.name] = found.schema.schema_str
+
+    def _fetch_reference(self, reference: Any, context: str | None) -> Any:
+        """Fetch a version that a schema of ``context`` refers to, even if it is soft-deleted."""
+        subject = QualifiedSubject.parse(reference.subject, context or DEFAULT_CONTEXT)
+        deleted = reference.version != _LATEST_VERSION
+        found = self._call_registry(
+            lambda: self._client.get_version(str(subject), reference.version, deleted=deleted)
+        )
+        # For a subject that the default context lacks, the registry searches the other contexts.
+        if found is None or (context is not None and _get_context(found) != subject.context):
+            raise _MissingReferenceError(
+                f"the schema refers to version {reference.version} of the subject {subject}, which "
+                "is not in the registry"
+            )
+        return found
 
     def _call_registry(self, call: Callable[[], Any], *, is_known: bool = True) -> Any:
         """Run one Schema Registry request. Return the response, or None for "not found".
@@ -272,6 +396,27 @@ class RegistryClient:
             f"The schema registry {self.address} returned an error: {error}. Check the registry's "
             "log."
         )
+
+
+def _build_subject_query(subject: str) -> dict[str, object]:
+    return {"subject": subject} if subject else {}
+
+
+def _get_context(found: Any) -> str | None:
+    """Return the context of a schema from the registry; None if the response has no subject."""
+    return QualifiedSubject.parse(found.subject).context if found.subject else None
+
+
+def _require_one_schema(found: Sequence[SchemaDefinition]) -> SchemaDefinition | None:
+    """Return the schema on which all candidates agree, or None if there are no candidates."""
+    if not all(each.is_same_schema(found[0]) for each in found):
+        names = ", ".join(sorted({repr(each.context) for each in found if each.context}))
+        raise ValueError(
+            f"the registry has different schemas with that id in the contexts {names or 'it has'}"
+            ", and the topic's subject does not decide between them. Register the schema under "
+            f"that subject in only one context. {PIN_CONTEXT}"
+        )
+    return found[0] if found else None
 
 
 def _check_registry_urls(urls: str) -> None:

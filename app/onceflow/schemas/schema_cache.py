@@ -9,13 +9,13 @@ from __future__ import annotations
 
 import struct
 import threading
-from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from onceflow.errors import ConfigError, OnceflowError
 from onceflow.public_names import get_public_name
 from onceflow.schemas import schema_generation
+from onceflow.schemas.reader_schemas import FetchedSchemas, SchemaRequest, SchemaSource
 from onceflow.schemas.registered_schema import (
     AVRO,
     JSON,
@@ -27,18 +27,14 @@ from onceflow.schemas.registered_schema import (
     collect_schema_prefixes,
     encode_schema_prefix,
     find_required_data_rule,
-    get_schema_prefix,
 )
 from onceflow.schemas.schema_generation import (
     ModelDescriber,
     ModelDescription,
     get_json_writer_input_types,
-    has_bytes_fields,
 )
-from onceflow.serialization.json_parsing import read_json
 
 if TYPE_CHECKING:
-    from onceflow.schemas.protobuf import ProtobufSchema
     from onceflow.schemas.registry import RegistryClient
 
 SCHEMA_READ_ERRORS: Final = (
@@ -53,25 +49,11 @@ SCHEMA_READ_ERRORS: Final = (
 )
 """The exceptions that decoding raises if a schema is invalid or the data does not fit it."""
 
-_UNUSABLE_MAX: Final = 1_000
-"""The maximum number of schema ids that are remembered as unusable.
-
-The limit is needed because corrupt data can contain any number of different ids.
-"""
-
 _REASON_CHARS_MAX: Final = 500
 """The maximum length of the error message that is kept for an unusable schema.
 
 The message is truncated, because fastavro's error messages contain the whole schema.
 """
-
-
-@dataclass(frozen=True, slots=True, eq=False)
-class ParsedAvroSchema:
-    """An Avro schema as fastavro has parsed it, and its named types. It is hashed by identity."""
-
-    schema: Any
-    named: Mapping[str, Any]
 
 
 class SchemaWriterSpec(NamedTuple):
@@ -117,31 +99,38 @@ class SchemaWriterSpec(NamedTuple):
 
         return collect_schema_files(self.message)
 
+    @property
+    def record_name(self) -> str | None:
+        """The name of the declared class in subjects, or None without a class."""
+        if self.message is not None:
+            return self.message.DESCRIPTOR.full_name
+        return None if self.model is None else self.model.name
+
     def resolve_subject(self, strategy: str) -> str:
         """Return the name of the Schema Registry subject, such as ``orders-value``.
 
         ``strategy`` is the subject naming strategy from the setting ``schema_subjects``.
         """
-        if strategy == "topic":
-            return f"{self.topic}-{self.part}"
-        if self.message is not None:
-            name = self.message.DESCRIPTOR.full_name
-        elif self.model is not None:
-            name = self.model.name
-        else:
+        if strategy != "topic" and self.record_name is None:
             raise ConfigError(
                 f"schema_subjects={strategy!r} derives subject names from classes, but no class "
                 f"is declared for the {self.part}s of {self.topic}. Nothing was written. Set "
                 f"{self.part}_type= on the topic."
             )
-        return name if strategy == "record" else f"{self.topic}-{name}"
+        return _format_subject(strategy, self.topic, self.part, self.record_name or "")
+
+
+def _format_subject(strategy: str, topic: str, part: str, record_name: str) -> str:
+    if strategy == "topic":
+        return f"{topic}-{part}"
+    return record_name if strategy == "record" else f"{topic}-{record_name}"
 
 
 class SchemaCache:
     """Caches the schemas that this process has fetched, and creates their readers and writers.
 
-    Each serialized value begins with a *prefix* that holds the id of its schema. The prefix is
-    the cache key.
+    Each serialized value begins with a *prefix* that holds the id of its schema. The cache key
+    is the prefix together with the value's topic; see `reader_schemas`.
 
     Args:
         connect: Creates the Schema Registry client when the client is first needed.
@@ -150,11 +139,7 @@ class SchemaCache:
             ``schema_registration``).
 
     Fields:
-        readers: Maps each prefix to a function that decodes bytes into plain Python values.
-        protobufs: Maps prefixes to Protobuf schemas. The schemas are needed to decode values
-            into generated classes.
-        with_bytes: The prefixes of the JSON Schemas that have bytes fields. Such fields must
-            be converted back to bytes when a value is decoded into a class.
+        fetched: The schemas for reading, which give a reader for each topic.
     """
 
     def __init__(
@@ -163,16 +148,12 @@ class SchemaCache:
         subjects: str = "topic",
         registration: str = "refuse",
     ) -> None:
-        self.readers: dict[bytes, Callable[[bytes], Any]] = {}
-        self.avro_schemas: dict[bytes, ParsedAvroSchema] = {}
-        self.protobufs: dict[bytes, ProtobufSchema] = {}
-        self.with_bytes: set[bytes] = set()
+        self.fetched = FetchedSchemas()
         self.subjects = subjects
         self._connect = connect
         self._connecting = threading.Lock()
         self._registry: RegistryClient | None = None
         self.registration = registration
-        self._unusable: dict[bytes, str] = {}
 
     @property
     def registry(self) -> RegistryClient:
@@ -191,26 +172,32 @@ class SchemaCache:
             self._registry.close()
             self._registry = None
 
-    def find_unknown_schema_prefixes(self, values: Iterable[bytes | None]) -> set[bytes]:
-        """Return the schema ids that ``values`` use and that the cache has no schema for.
+    def find_unknown_schemas(
+        self, source: SchemaSource, values: Iterable[bytes | None]
+    ) -> set[SchemaRequest]:
+        """Return the schemas that the keys or values of ``source`` need, and the cache lacks."""
+        # Include requests that failed: their schemas may have been registered since.
+        requests = (SchemaRequest(source, each) for each in collect_schema_prefixes(values))
+        return {each for each in requests if each not in self.fetched}
 
-        Each id is returned as the prefix bytes with which a serialized value begins.
-        """
-        # Include prefixes whose lookup failed: their schemas may have been registered since.
-        return collect_schema_prefixes(values) - self.readers.keys()
-
-    def fetch_schema(self, prefix: bytes) -> None:
+    def fetch_schema(self, request: SchemaRequest) -> None:
         """Fetch a schema from the registry, and cache it. This call blocks.
 
-        ``prefix`` is the start of an encoded key or value, which holds the schema's id or GUID. If
-        the schema does not exist or cannot be loaded, the reason is stored for later error
+        If the schema does not exist or cannot be loaded, the reason is stored for later error
         messages.
         """
-        self._unusable.pop(prefix, None)
+        self._fetch(request)
+        if request in self.fetched:
+            # An outdated failure for another topic would fail the decoder that both topics share.
+            for failed in self.fetched.list_unusable(request.prefix):
+                self._fetch(failed)
+
+    def _fetch(self, request: SchemaRequest) -> None:
         try:
-            found = self.registry.fetch_by_prefix(prefix)
+            subjects = self._list_subjects(request.source)
+            found = self.registry.fetch_by_prefix(request.prefix, subjects)
             if found is not None:
-                self._add_schema(prefix, found)
+                self.fetched.add(request, found)
                 return
             why = "the registry has no schema with that id"
         except OnceflowError:
@@ -220,61 +207,39 @@ class SchemaCache:
                 "the schema cannot be loaded: "
                 f"{str(error) or get_public_name(type(error)):.{_REASON_CHARS_MAX}}"
             )
-        if len(self._unusable) >= _UNUSABLE_MAX:
-            self._unusable.clear()
-        self._unusable[prefix] = why
+        self.fetched.add_unusable(request, why)
 
-    def _add_schema(self, prefix: bytes, schema: SchemaDefinition) -> None:
-        at = len(prefix)
-        if rule := find_required_data_rule(schema.rules, SchemaAccessMode.READ):
-            raise ValueError(f"it has the rule {rule}, and onceflow does not execute schema rules")
-        if schema.kind == AVRO:
-            from onceflow.schemas.avro_reader import create_value_reader, parse_avro_schema  # noqa: PLC0415 - quick starts
-
-            parsed, named = parse_avro_schema(schema)
-            self.avro_schemas[prefix] = ParsedAvroSchema(parsed, named)
-            self.readers[prefix] = create_value_reader(parsed, named, at)
-        elif schema.kind == PROTOBUF:
-            from onceflow.schemas.protobuf import ProtobufSchema  # noqa: PLC0415 - quick starts
-
-            protobuf = self.protobufs[prefix] = ProtobufSchema(schema.text, schema.references)
-            self.readers[prefix] = lambda value: protobuf.read(value, at)
-        elif schema.kind != JSON:
-            raise ValueError(f"the schema type {schema.kind} is not supported")
-        else:
-            self.readers[prefix] = lambda value: read_json(value[at:])
-            if has_bytes_fields(schema):
-                self.with_bytes.add(prefix)
-
-    def read(self, value: bytes) -> Any:
-        """Decode a serialized value into plain Python values, using its cached schema.
-
-        Raises:
-            ValueError: The schema has not been fetched, or the data does not fit the schema.
-                Invalid data may also raise any other error in `SCHEMA_READ_ERRORS`.
-        """
-        reader = (
-            self.readers.get(value[:5]) or self.readers[self.get_prefix_of_cached_schema(value)]
+    def _list_subjects(self, source: SchemaSource) -> list[str]:
+        """Return the subjects under which the producers of ``source`` may register schemas."""
+        # Producers need not use this application's strategy.
+        strategies = ["topic", self.subjects] if source.record_name else ["topic"]
+        subjects = (
+            _format_subject(strategy, topic, source.part, source.record_name or "")
+            for strategy in strategies
+            for topic in source.origins
         )
-        return reader(value)
+        return [*dict.fromkeys(subjects)]
 
-    def get_prefix_of_cached_schema(self, value: bytes) -> bytes:
-        """Return the Schema Registry header of a value: the bytes that identify its schema.
+    def check_copy(self, prefix: bytes, schema: SchemaDefinition, spec: SchemaWriterSpec) -> None:
+        """Raise `ConfigError` unless ``prefix`` stands for ``schema`` in the topic of ``spec``.
 
-        Raise ValueError if the value has no such header, or if the schema is not in the cache.
-        The schema may not be loaded yet, or may be unusable.
+        Otherwise, the readers of that topic would decode a copied value with another schema. This
+        call blocks.
         """
-        prefix = get_schema_prefix(value)
-        if prefix is None:
-            raise ValueError(
-                f"the data has no Schema Registry header: it begins with {value[:5]!r}"
+        target = SchemaSource((spec.topic,), spec.part, (spec.topic,), spec.record_name)
+        try:
+            found = self.registry.fetch_by_prefix(prefix, self._list_subjects(target))
+        except ValueError:
+            found = None
+        if found is None or not found.is_same_schema(schema):
+            raise ConfigError(
+                f"A {spec.part} cannot be copied unchanged to {spec.topic}: its schema id is "
+                f"valid in the context {schema.context!r} of the registry, and readers of "
+                f"{spec.topic} would not find the same schema. Nothing was written. Send the "
+                "decoded record, as in topic.send(key=event.key, value=event.value). If only this "
+                "application reads the topic of a through() or group_by(), declare it with "
+                "internal=True. See 'onceflow docs schema-registry#contexts'."
             )
-        if prefix not in self.readers:
-            why = self._unusable.get(prefix, "the schema has not been loaded")
-            raise ValueError(
-                f"the data was written with schema id {_format_schema_id(prefix)}, but {why}"
-            )
-        return prefix
 
     def check_no_required_data_rules(
         self, spec: SchemaWriterSpec, uses: frozenset[SchemaAccessMode]
@@ -342,10 +307,6 @@ def _reject_required_data_rule(
             "a program that uses Confluent's serializers, or disable the rule. See "
             "'onceflow docs schema-registry'."
         )
-
-
-def _format_schema_id(prefix: bytes) -> str:
-    return str(int.from_bytes(prefix[1:], "big")) if len(prefix) == 5 else prefix[1:].hex()  # noqa: PLR2004
 
 
 def _create_format_writer(

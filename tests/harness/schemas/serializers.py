@@ -14,7 +14,9 @@ from confluent_kafka.serialization import MessageField, SerializationContext
 import onceflow
 from onceflow.engine.context.worker_context import get_context
 from onceflow.engine.serde.schema_codec import TopicSchemaSerdes
+from onceflow.schemas.reader_schemas import SchemaReader, SchemaSource
 from onceflow.schemas.registered_schema import encode_schema_prefix
+from onceflow.schemas.schema_cache import SchemaCache
 
 SERIALIZERS = {"AVRO": "avro", "JSON": "json-schema", "PROTOBUF": "protobuf"}
 LATEST = {"auto.register.schemas": False, "use.latest.version": True}
@@ -28,6 +30,13 @@ def _app(registration: str) -> onceflow.App:
 
 
 _numbers = count()
+
+
+def fetch_schemas(schemas: SchemaCache, *values: bytes, topic: str = "orders") -> SchemaReader:
+    """Fetch the schemas of a topic's values, as a worker does, and return their reader."""
+    for request in schemas.find_unknown_schemas(SchemaSource((topic,), "value", (topic,)), values):
+        schemas.fetch_schema(request)
+    return schemas.fetched.get_reader(topic, "value")
 
 
 class OnceflowSerde:
@@ -70,8 +79,7 @@ class OnceflowSerde:
         return self._part.encode(value)
 
     def read(self, value: bytes) -> Any:
-        for prefix in self._schemas.find_unknown_schema_prefixes([value]):
-            self._schemas.fetch_schema(prefix)
+        fetch_schemas(self._schemas, value, topic=self.topic)
         return self._part.decode(value)
 
 

@@ -111,9 +111,10 @@ _IDENTITY_CODECS: Final = TopicCodecs(_identity, _identity, _identity, _identity
 
 def _select_schema_encoded_values(
     topic: Topic, values: list[bytes | None]
-) -> Iterable[bytes | None]:
+) -> Iterable[tuple[Any, Sequence[bytes | None]]]:
     codec = get_schema_aware_codec(topic.value_serializer)
-    return () if codec is None else codec.iter_schema_payloads(values)
+    found = () if codec is None else codec.iter_schema_payloads(values)
+    return [(topic if inner is None else inner, payloads) for inner, payloads in found]
 
 
 class PairCodec(Codec):
@@ -156,7 +157,9 @@ class SchemaPairCodec(PairCodec, SchemaAwareCodec):
     It is used if at least one of the two input topics has a schema.
     """
 
-    def iter_schema_payloads(self, values: Sequence[bytes | None]) -> Iterable[bytes | None]:
+    def iter_schema_payloads(
+        self, values: Sequence[bytes | None]
+    ) -> Iterable[tuple[Any, Sequence[bytes | None]]]:
         pairs = [unpack_joined_values(value) for value in values if value is not None]
         left, right = self.topics
         yield from _select_schema_encoded_values(left, [value for value, _ in pairs])

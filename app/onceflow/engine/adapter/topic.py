@@ -57,7 +57,7 @@ from onceflow.ids import LEADER_SUFFIX
 from onceflow.kafka.errors import ProducerFull
 from onceflow.kafka.partitioner import partition_for
 from onceflow.output_name_suffix import add_topic_suffix, has_name_suffix
-from onceflow.schemas.registered_schema import strip_schema_prefix
+from onceflow.schemas.registered_schema import collect_schema_prefixes, strip_schema_prefix
 from onceflow.schemas.registry import RETRY_S
 
 
@@ -400,6 +400,8 @@ class Topic(SubscribedTopic[K, V]):
         schemas = (self._codecs or self.codecs).schemas
         if schemas is not None:
             await self._ensure_schemas(schemas, None, next(filter(_needs_encoding, rows), None))
+            for prefix in collect_schema_prefixes(e for e in rows if isinstance(e, bytes)):
+                await self._ensure_schemas(schemas, None, prefix)
         key_rows, rows = self._encode_columns(name, key_rows, rows)
         done = 0
         while True:
@@ -505,6 +507,8 @@ class Topic(SubscribedTopic[K, V]):
         """Wait until the Schema Registry has the schemas of a key and a value."""
         try:
             await schemas.prepare_writers(key, value)
+            if bytes in {key.__class__, value.__class__}:
+                await self._check_copied_schemas(schemas, key, value)
         except Unreachable as error:
             if current_record() is None:
                 raise
@@ -515,6 +519,16 @@ class Topic(SubscribedTopic[K, V]):
             inbox = runtime.inbox
             inbox.post(ev.SendFailed(inbox.machine.commit_epoch, ev.SendFailureKind.ABORTABLE))
             raise TransactionAborted(str(error)) from error
+
+    async def _check_copied_schemas(self, schemas: TopicSchemaSerdes, key: Any, value: Any) -> None:
+        """Check that the current record's key or value keeps its schema if it is sent as bytes."""
+        record = current_record()
+        # The application reads its internal topics with the subjects of their origins.
+        if record is None or (self.internal and str(self) in get_runtime(self.app).graph.origins):
+            return
+        for serde, data in zip(schemas, (key, value), strict=True):
+            if serde is not None:
+                await serde.check_copy(data, record.batch.run.topic)
 
     def _get_calling_app_sender(self, error: Exception) -> OutputRecordSender:
         """Return the calling agent's record sender, if that agent belongs to another app.

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Hashable, Iterable, Mapping
 from dataclasses import dataclass, field
 from enum import Enum
 from typing import NamedTuple
@@ -75,7 +75,7 @@ class QueuedRecordRun:
 
     run: RecordRun
     arrival: ArrivalTime
-    lacking: set[bytes]
+    lacking: set[Hashable]
     held_by: DeliveryWaitReason = DeliveryWaitReason.TABLES
 
 

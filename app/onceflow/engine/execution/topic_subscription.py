@@ -150,7 +150,7 @@ class SubscribedTopic(FaustTopic, Generic[K, V]):
                     "or table.follow(). No records were processed. Move the decoding into a codec "
                     "(faust.Codec) and pass it as value_serializer=."
                 )
-            self._codecs = build_topic_codecs(self.app, self.schema, str(self))
+            self._codecs = build_topic_codecs(self.app, self.schema, self)
         return self._codecs
 
     def reading(self) -> tuple[Callable[[Any], Any], Callable[[RecordRun], Any]]:

@@ -14,7 +14,16 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter, deque
-from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import (
+    Awaitable,
+    Callable,
+    Collection,
+    Coroutine,
+    Hashable,
+    Iterable,
+    Mapping,
+    Sequence,
+)
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final, cast
 
@@ -327,10 +336,9 @@ class RecordIntake(EpochListener):
 
     def _enqueue_records(self, at: InputPartition, run: RecordRun) -> None:
         # A paused agent's async calls do not start either.
-        lacking, queue = (
-            self.schemas.request_missing_schemas(run) | self._find_paused_agents(at),
-            at.queue,
-        )
+        missing = self.schemas.request_missing_schemas(run)
+        lacking: set[Hashable] = {*missing, *self._find_paused_agents(at)}
+        queue = at.queue
         if queue:
             lacking |= queue[-1].lacking  # neither it nor its async calls may overtake that run
         queue.append(QueuedRecordRun(run, self.waits.get_arrival_time(), lacking))
@@ -577,12 +585,12 @@ class RecordIntake(EpochListener):
         self._timer = None
         self.deliver_waiting_records(DeliveryWaitReason.TABLES)
 
-    def _find_schema_waiters(self, schema: bytes) -> list[Partition]:
+    def _find_schema_waiters(self, schema: Hashable) -> list[Partition]:
         """Return the partitions whose queued records are waiting for ``schema`` to be fetched."""
         busy = self.inputs.busy
         return [at.partition for at in busy if any(schema in each.lacking for each in at.queue)]
 
-    def _on_dependency_ready(self, schema: bytes) -> None:
+    def _on_dependency_ready(self, schema: Hashable) -> None:
         for each in [each for at in self.inputs.busy for each in at.queue]:
             if schema in each.lacking:
                 each.lacking.remove(schema)

@@ -8,26 +8,29 @@ fails if the registry is unavailable. This module runs only on the event loop.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import Final, NamedTuple
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from typing import Any, Final, NamedTuple
 
 from faust.types import AppT, SchemaT
 
 from onceflow.engine.clients.topic_creation import get_topic_plans
-from onceflow.engine.context.worker_context import WorkerContext
+from onceflow.engine.context.worker_context import WorkerContext, get_context
 from onceflow.engine.execution.commit_event_queue import CommitEventInbox
+from onceflow.engine.execution.original_topics import find_original_topic, needs_topic_header
 from onceflow.engine.serde.schema_codec import (
     SchemaAwareCodec,
     SchemaSerde,
     TopicSchemaSerdes,
+    find_record_name,
     get_schema_aware_codec,
 )
-from onceflow.engine.topology.dataflow_graph import DataflowGraph
+from onceflow.engine.topology.dataflow_graph import DataflowGraph, get_dataflow_graph
 from onceflow.errors import OnceflowError
 from onceflow.ids import Partition
 from onceflow.kafka.records import RecordRun
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
+from onceflow.schemas.reader_schemas import SchemaRequest, SchemaSource
 from onceflow.schemas.registered_schema import (
     KEY_HEADER,
     VALUE_HEADER,
@@ -101,19 +104,59 @@ def iter_schema_uses(
                 yield part, uses
 
 
+def describe_schema_source(
+    app: AppT, topics: Iterable[str], part: str, kind: Any, original: str | None = None
+) -> SchemaSource:
+    """Describe where the keys or values of ``topics`` come from.
+
+    ``kind`` is their declared class, and ``original`` the topic from which the application first
+    read them, if the records name it.
+    """
+    context = get_context(app)
+    names = tuple(topics)
+    origins = get_dataflow_graph(app).find_origin_topics([original] if original else names)
+    # No producer registers a schema for a repartition topic.
+    produced = sorted(origins - context.topology.repartition_topics or origins)
+    record_name = None if context.schemas.subjects == "topic" else find_record_name(kind)
+    return SchemaSource(names, part, tuple(produced), record_name)
+
+
+def _split_by_original_topic(
+    app: AppT, run: RecordRun, column: Sequence[bytes | None]
+) -> Iterable[tuple[str | None, Sequence[bytes | None]]]:
+    """Group a run's keys or values by the original topic in their headers; None if it has none."""
+    if not needs_topic_header(app, run.topic):
+        return [(None, column)]
+    groups: dict[str | None, list[bytes | None]] = {}
+    for index, each in enumerate(column):
+        groups.setdefault(find_original_topic(app, run, index), []).append(each)
+    return groups.items()
+
+
 def find_missing_schemas(
     context: WorkerContext, codecs: RegistryCodecs | None, run: RecordRun
-) -> set[bytes]:
-    lacking: set[bytes] = set()
+) -> set[SchemaRequest]:
+    """Return the schemas that a run needs and the cache lacks. Ids in headers move to the data."""
+    lacking: set[SchemaRequest] = set()
     if codecs is None:
         return lacking
-    columns = ((codecs.keys, run.keys, KEY_HEADER), (codecs.values, run.values, VALUE_HEADER))
-    for codec, column, header in columns:
+    app = context.app
+    for codec, column, header, part, kind in (
+        (codecs.keys, run.keys, KEY_HEADER, "key", codecs.described.key_type),
+        (codecs.values, run.values, VALUE_HEADER, "value", codecs.described.value_type),
+    ):
         if codec is None:
             continue
         if run.headers is not None:
             prepend_header_schema_ids(column, run.headers, header)
-        lacking |= context.schemas.find_unknown_schema_prefixes(codec.iter_schema_payloads(column))
+        for original, values in _split_by_original_topic(app, run, column):
+            for side, payloads in codec.iter_schema_payloads(values):
+                source = (
+                    describe_schema_source(app, [run.topic], part, kind, original)
+                    if side is None
+                    else describe_schema_source(app, side.topics, part, side.value_type)
+                )
+                lacking |= context.schemas.find_unknown_schemas(source, payloads)
     return lacking
 
 
@@ -121,7 +164,7 @@ async def fetch_missing_schemas(
     context: WorkerContext, codecs: Mapping[str, RegistryCodecs], run: RecordRun
 ) -> None:
     """Fetch the unknown schemas of records that pass no queue. Wait out a registry's outage."""
-    lacking = sorted(find_missing_schemas(context, codecs.get(run.topic), run))
+    lacking = [*find_missing_schemas(context, codecs.get(run.topic), run)]
     while lacking:
         try:
             await asyncio.to_thread(context.schemas.fetch_schema, lacking[-1])
@@ -144,13 +187,10 @@ class SchemaPrefetcher:
         graph: DataflowGraph,
         codecs: dict[str, RegistryCodecs],
         inbox: CommitEventInbox,
-        lacking: Callable[[bytes], list[Partition]],
-        on_fetched: Callable[[bytes], None],
+        lacking: Callable[[SchemaRequest], list[Partition]],
+        on_fetched: Callable[[SchemaRequest], None],
     ) -> None:
         """Create the prefetcher.
-
-        The callbacks ``lacking`` and ``on_fetched`` receive a schema's *id prefix*: the bytes at
-        the start of every value that is encoded with that schema.
 
         Args:
             context: the worker's context.
@@ -166,9 +206,9 @@ class SchemaPrefetcher:
         self._inbox = inbox
         self._partitions_lacking = lacking
         self._on_fetched = on_fetched
-        self._fetching: set[bytes] = set()
+        self._fetching: set[SchemaRequest] = set()
         self._semaphore = asyncio.Semaphore(_CONCURRENT_REQUESTS)
-        self._errors: dict[bytes, str] = {}
+        self._errors: dict[SchemaRequest, str] = {}
         """The last error of each schema that could not be fetched yet."""
 
     @property
@@ -201,38 +241,35 @@ class SchemaPrefetcher:
         for part, uses in iter_schema_uses(self._context.app, self._graph, self._codecs):
             schemas.check_no_required_data_rules(part.build_writer_spec(), uses)
 
-    def request_missing_schemas(self, run: RecordRun) -> set[bytes]:
-        """Start fetching the unknown schemas that these records need, and return their ids."""
+    def request_missing_schemas(self, run: RecordRun) -> set[SchemaRequest]:
+        """Start fetching the unknown schemas that these records need, and return them."""
         lacking = find_missing_schemas(self._context, self._codecs.get(run.topic), run)
-        for prefix in lacking - self._fetching:
-            self._fetching.add(prefix)
-            self._inbox.spawn(self._fetch_schema(prefix))
+        for request in lacking - self._fetching:
+            self._fetching.add(request)
+            self._inbox.spawn(self._fetch_schema(request))
         return lacking
 
-    async def _fetch_schema(self, prefix: bytes) -> None:
-        """Fetch a schema from the registry, and retry as long as any records are waiting for it.
-
-        ``prefix`` is the start of an encoded key or value, which holds the schema id.
-        """
+    async def _fetch_schema(self, request: SchemaRequest) -> None:
+        """Fetch a schema, and retry as long as any records are waiting for it."""
         try:
-            while self._partitions_lacking(prefix):
+            while self._partitions_lacking(request):
                 try:
                     async with self._semaphore:
-                        await asyncio.to_thread(self._context.schemas.fetch_schema, prefix)
+                        await asyncio.to_thread(self._context.schemas.fetch_schema, request)
                 except OnceflowError as error:
-                    self._report_error(prefix, error)
+                    self._report_error(request, error)
                     await asyncio.sleep(RETRY_S)
                 else:
-                    self._on_fetched(prefix)
+                    self._on_fetched(request)
         finally:
             # Deleted at once, so that the next run that lacks the schema requests it again.
-            self._fetching.remove(prefix)
-            self._errors.pop(prefix, None)
+            self._fetching.remove(request)
+            self._errors.pop(request, None)
 
-    def _report_error(self, prefix: bytes, error: OnceflowError) -> None:
+    def _report_error(self, request: SchemaRequest, error: OnceflowError) -> None:
         self._context.transient_errors.record(error)
         if str(error) not in self._errors.values():
-            held = self._partitions_lacking(prefix)
+            held = self._partitions_lacking(request)
             log.error(
                 LogEvent.PARTITIONS_HELD_BACK,
                 partitions=sorted(f"{each.topic}-{each.number}" for each in held),
@@ -240,4 +277,4 @@ class SchemaPrefetcher:
                 meaning="these partitions are paused until a schema that their records need has "
                 "been fetched; other partitions continue",
             )
-        self._errors[prefix] = str(error)
+        self._errors[request] = str(error)

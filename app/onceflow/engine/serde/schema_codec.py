@@ -37,6 +37,7 @@ from onceflow.schemas.registered_schema import (
     PROTOBUF,
     UNION_TYPE,
     SerializerInputTypes,
+    get_schema_prefix,
 )
 from onceflow.schemas.schema_cache import SCHEMA_READ_ERRORS, SchemaCache, SchemaWriterSpec
 from onceflow.schemas.schema_generation import (
@@ -81,14 +82,16 @@ class SchemaAwareCodec(Codec):
     value may each have their own id.
     """
 
-    def iter_schema_payloads(self, values: Sequence[bytes | None]) -> Iterable[bytes | None]:
+    def iter_schema_payloads(
+        self, values: Sequence[bytes | None]
+    ) -> Iterable[tuple[Any, Sequence[bytes | None]]]:
         """Return the byte strings in ``values`` that may begin with a schema id.
 
-        The worker uses them to find the schemas that it must fetch before decoding. By default,
-        they are the values themselves. The codec for a join's results returns the left and
-        right values inside each pair instead.
+        The worker uses them to find the schemas that it must fetch before decoding. The codec for a
+        join's results returns the left and the right values inside the pairs, each with the `Topic`
+        that they come from. By default, they are the values themselves, with None.
         """
-        return values
+        return [(None, values)]
 
 
 class SchemaRegistryFormatMarker(SchemaAwareCodec):
@@ -190,18 +193,20 @@ class SchemaSerde:
     """
 
     def __init__(
-        self, app: AppT, topic: str, part: str, codec: SchemaRegistryFormatMarker, kind: Any
+        self, app: AppT, topic: Any, part: str, codec: SchemaRegistryFormatMarker, kind: Any
     ) -> None:
         self._schemas: SchemaCache = get_context(app).schemas
+        self._reader = self._schemas.fetched.create_reader(partial(_has_topic, topic), part)
         self._codec = codec
         self._kind = kind
-        self._topic = topic
+        self._topic = str(topic)
         self._part = part
+        self._checked_copies: set[tuple[str, bytes]] = set()
         self.decode = self._build_decoder(app)
         self.write: Callable[[Any], bytes] | None = None
 
     def _build_decoder(self, app: AppT) -> Callable[[bytes], Any]:
-        kind, read = self._kind, self._schemas.read
+        kind, read = self._kind, self._reader.read
         if _is_protobuf_message(self._codec, kind):
             return self._read_protobuf
         if kind is None:
@@ -235,18 +240,14 @@ class SchemaSerde:
         return reader.build(members)
 
     def _read_and_restore_bytes_fields(self, restore: Callable[[Any], Any], value: bytes) -> Any:
-        schemas = self._schemas
-        plain = schemas.read(value)
-        return (
-            restore(plain)
-            if schemas.get_prefix_of_cached_schema(value) in schemas.with_bytes
-            else plain
-        )
+        schema = self._reader.get_schema(value)
+        plain = schema.read(value)
+        return restore(plain) if schema.has_bytes else plain
 
     def read_plain(self, value: bytes) -> Any:
         """Decode a value into plain Python values."""
         try:
-            return self._schemas.read(value)
+            return self._reader.read(value)
         except SCHEMA_READ_ERRORS as error:
             message = f"{get_public_name(type(error))}: {error}"
             raise ValueError(message) from error
@@ -258,15 +259,14 @@ class SchemaSerde:
         """
         from onceflow.schemas.protobuf import parse_message  # noqa: PLC0415 - an extra
 
-        schemas, wanted = self._schemas, self._kind.DESCRIPTOR.full_name
+        wanted = self._kind.DESCRIPTOR.full_name
         try:
-            prefix = schemas.get_prefix_of_cached_schema(value)
-            if prefix not in schemas.protobufs:
+            protobuf = self._reader.get_schema(value).protobuf
+            if protobuf is None:
                 message = f"the value is not a Protobuf message, but {self._topic} expects {wanted}"
                 raise ValueError(message)
-            found, at = schemas.protobufs[prefix].read_message_type_and_start(
-                value, len(prefix), wanted
-            )
+            start = len(get_schema_prefix(value) or b"")
+            found, at = protobuf.read_message_type_and_start(value, start, wanted)
             if found.full_name != wanted:
                 message = f"the value is a {found.full_name}, but {self._topic} expects {wanted}"
                 raise ValueError(message)
@@ -310,6 +310,36 @@ class SchemaSerde:
                 self._schemas.create_writer, self.build_writer_spec()
             )
 
+    async def check_copy(self, value: Any, source: str) -> None:
+        """Check that bytes from the topic ``source`` keep their schema in this topic.
+
+        Raises:
+            ConfigError: Their schema id has another meaning here.
+        """
+        prefix = get_schema_prefix(value) if value.__class__ is bytes else None
+        if prefix is None or (source, prefix) in self._checked_copies:
+            return
+        schema = self._schemas.fetched.find_linked(source, prefix)
+        if schema is not None:
+            spec = self.build_writer_spec()
+            await asyncio.to_thread(self._schemas.check_copy, prefix, schema, spec)
+        self._checked_copies.add((source, prefix))
+
+
+def _has_topic(declared: Any, name: str) -> bool:
+    """Return whether a `Topic`, or the name of one, includes the Kafka topic ``name``."""
+    if isinstance(declared, str):
+        return name == declared
+    return name in declared.topics or bool(declared.pattern and declared.pattern.match(name))
+
+
+def find_record_name(kind: Any) -> str | None:
+    """Return the name that subjects have for the class ``kind``; None if it gives no schema."""
+    if hasattr(kind, "DESCRIPTOR"):
+        return kind.DESCRIPTOR.full_name
+    model = describe_model_fields(kind)
+    return None if model is None else model.name
+
 
 class TopicSchemaSerdes(NamedTuple):
     """The Schema Registry serdes of a topic's keys and values.
@@ -321,8 +351,8 @@ class TopicSchemaSerdes(NamedTuple):
     values: SchemaSerde | None
 
     @classmethod
-    def from_faust_schema(cls, app: AppT, schema: Any, topic: str) -> TopicSchemaSerdes | None:
-        """Create the key and value serdes for a Faust schema.
+    def from_faust_schema(cls, app: AppT, schema: Any, topic: Any) -> TopicSchemaSerdes | None:
+        """Create the key and value serdes for a Faust schema, and a `Topic` or its name.
 
         Return None if neither the keys nor the values use the Schema Registry.
         """

@@ -222,11 +222,12 @@ def _create_value_writer(app: AppT, serializer: Any, topic: str) -> TopicValueEn
     return TopicValueEncoder(app, topic, serializer, decoder_of)
 
 
-def build_topic_codecs(app: AppT, schema: SchemaT, topic: str) -> TopicCodecs:
+def build_topic_codecs(app: AppT, schema: SchemaT, declared: object) -> TopicCodecs:
     """Return the key and value encoders and decoders of a topic.
 
-    The name ``topic`` is used in Schema Registry subjects and in error messages.
+    ``declared`` is the `Topic` or its name, for Schema Registry subjects and error messages.
     """
+    topic = str(declared)
     sent = get_schema_for_sends(app, schema, topic)
     codecs = TopicCodecs(
         build_topic_key_decoder(app, schema, topic),
@@ -237,7 +238,7 @@ def build_topic_codecs(app: AppT, schema: SchemaT, topic: str) -> TopicCodecs:
     if sent is not schema and get_schema_aware_codec(sent.value_serializer) is not None:
         schema = copy(schema)
         schema.value_type, schema.value_serializer = sent.value_type, sent.value_serializer
-    schemas = TopicSchemaSerdes.from_faust_schema(app, schema, topic)
+    schemas = TopicSchemaSerdes.from_faust_schema(app, schema, declared)
     if schemas is None:
         return codecs
     if schemas.keys is not None:

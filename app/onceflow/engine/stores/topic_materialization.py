@@ -122,7 +122,7 @@ def _resolve_source_topic_codecs(table: StoredTable, channel: Any) -> TopicCodec
     if not _declares_key_type(channel):
         schema = copy(channel.schema)
         schema.update(key_type=table.key_type)
-        codecs = build_topic_codecs(table.app, schema, str(channel))
+        codecs = build_topic_codecs(table.app, schema, channel)
     decode = codecs.decode_value
     declared = create_declared_codec(table)
     # The codec of a class converts the dicts that are assigned to it.

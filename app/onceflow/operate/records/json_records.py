@@ -18,8 +18,7 @@ import orjson
 
 from onceflow.engine.tables.row_decoders import decode_for_display
 from onceflow.kafka.records import Headers, RecordRun
-from onceflow.operate.schema_decoding import decode_with_schema
-from onceflow.schemas.schema_cache import SchemaCache
+from onceflow.operate.schema_decoding import TopicSchemas
 from onceflow.serialization.json_parsing import parse_strict_json
 from onceflow.text_sanitizing import encode_utf8, format_json
 
@@ -61,7 +60,7 @@ def encode_bytes_for_json(raw: bytes | None) -> dict[str, str] | None:
 
 
 def build_record_document(
-    run: RecordRun, index: int, schemas: SchemaCache | None
+    run: RecordRun, index: int, schemas: TopicSchemas | None
 ) -> dict[str, Any]:
     """Return one record as a JSON document, whose fields are a public interface.
 
@@ -83,7 +82,7 @@ def build_record_document(
 
 
 def _format_key_or_value(
-    name: str, raw: bytes | None, schemas: SchemaCache | None
+    name: str, raw: bytes | None, schemas: TopicSchemas | None
 ) -> tuple[Any, dict[str, str]]:
     """Convert a record's key or value to JSON, and return ``(json, extra_fields)``.
 
@@ -92,7 +91,7 @@ def _format_key_or_value(
     """
     if raw is None:
         return None, {}
-    if schemas is not None and (decoded := decode_with_schema(schemas, raw)) is not None:
+    if schemas is not None and (decoded := schemas.decode(name, raw)) is not None:
         return decoded, {}
     parsed, is_strict = decode_for_display(raw, is_json=True), _is_strict_json(raw)
     if name == "key" and isinstance(parsed, str):

@@ -25,6 +25,7 @@ from onceflow.engine.context.worker_context import wall_ms
 from onceflow.engine.event_time.close_time_records import read_close_time
 from onceflow.engine.execution.timestamp_extraction import assign_event_times
 from onceflow.engine.execution.uncommitted_records import get_watermark_times
+from onceflow.engine.intake.schema_prefetch import find_missing_schemas
 from onceflow.engine.metadata.store import MetadataRecords
 from onceflow.engine.runtime.runtime import EngineRuntime
 from onceflow.engine.stores.window_expiry import merge_close_time_rows
@@ -35,7 +36,6 @@ from onceflow.kafka.records import RecordRun
 from onceflow.operate.state.changelog_rows import ChangelogRowAccessor
 from onceflow.operate.state.scratch_store import ScratchStore
 from onceflow.operate.stopped_app.lockout_plan import LockoutPlan, PreservedOffsetMetadata
-from onceflow.schemas.registered_schema import VALUE_HEADER, prepend_header_schema_ids
 from onceflow.state.window_key_codec import GRACE_KEY, to_changelog_key
 
 CLOSE_TIME_KEYS: Final = frozenset({to_changelog_key(GRACE_KEY), window_state_codec.GRACE_KEY})
@@ -48,10 +48,8 @@ def read_event_times(runtime: EngineRuntime, run: RecordRun) -> list[int]:
     if run.topic in registry.time_extractors and codecs is not None and codecs.values is not None:
         if run.headers is not None:
             run.values, run.headers = [*run.values], [each and [*each] for each in run.headers]
-            prepend_header_schema_ids(run.values, run.headers, VALUE_HEADER)
-        payloads = codecs.values.iter_schema_payloads(run.values)
-        for prefix in context.schemas.find_unknown_schema_prefixes(payloads):
-            context.schemas.fetch_schema(prefix)
+        for request in find_missing_schemas(context, codecs._replace(keys=None), run):
+            context.schemas.fetch_schema(request)
     assign_event_times(run, registry.time_extractors)
     latest_ms = wall_ms() + context.settings.clock_ahead_ms
     return [each if each <= latest_ms else -1 for each in get_watermark_times(run)]

@@ -16,6 +16,7 @@ from confluent_kafka.serialization import MessageField, SerializationContext
 from google.protobuf import message_factory
 
 from harness.schemas.protoc import build_descriptor_pool, compile_descriptors
+from harness.schemas.serializers import fetch_schemas
 from onceflow.schemas.protobuf import ProtobufSchema
 from onceflow.schemas.registered_schema import PROTOBUF
 from onceflow.schemas.registry import RegistryClient
@@ -279,16 +280,16 @@ def test_confluents_serializers_and_ours_read_each_other(syntax, name):
     write_theirs = ProtobufSerializer(kind, registry._client, {"use.deprecated.format": False})
     read_theirs = ProtobufDeserializer(kind, {"use.deprecated.format": False}, registry._client)
     theirs = write_theirs(message, TOPIC)
-    schemas.fetch_schema(theirs[:5])
-    assert schemas.read(theirs) == row.plain
+    reader = fetch_schemas(schemas, theirs)
+    assert reader.read(theirs) == row.plain
     write = schemas.create_writer(
         SchemaWriterSpec("orders", "value", PROTOBUF, None, kind, lambda _: None, bytes)
     )
-    for value in (message, row.plain, schemas.read(theirs)):
+    for value in (message, row.plain, reader.read(theirs)):
         ours = write(value)
         assert ours[:5] == theirs[:5]
         assert read_theirs(ours, TOPIC) == message
-        assert schemas.read(ours) == row.plain
+        assert reader.read(ours) == row.plain
 
 
 @pytest.mark.parametrize(("syntax", "name"), CASES)

@@ -7,6 +7,7 @@ from decimal import Decimal
 
 import pytest
 
+from harness.schemas.serializers import fetch_schemas
 from onceflow.schemas.protobuf import ProtobufSchema
 from onceflow.schemas.registered_schema import (
     PROTOBUF,
@@ -43,12 +44,12 @@ class Known:
     def fetch_latest(self, _):
         return RegisteredSchema(1, SchemaDefinition(PROTOBUF, PROTO, {}))
 
-    def fetch_by_prefix(self, _):
+    def fetch_by_prefix(self, *_):
         return self.fetch_latest(_).schema
 
 
 SCHEMAS = SchemaCache(Known)
-SCHEMAS.fetch_schema(encode_schema_prefix(1))
+READER = fetch_schemas(SCHEMAS, encode_schema_prefix(1))
 WRITE = SCHEMAS.create_writer(
     SchemaWriterSpec("numbers", "value", PROTOBUF, None, None, lambda _: None, bytes)
 )
@@ -71,7 +72,7 @@ def test_only_numbers_that_overflow_a_float_are_rejected(wrap):
         ):
             WRITE(wrap(number))
     for number in (1.5, -3.4028234e38, math.inf, 7):
-        read = SCHEMAS.read(WRITE(wrap(number) | {"wide": 1e300}))
+        read = READER.read(WRITE(wrap(number) | {"wide": 1e300}))
         assert read["wide"] == 1e300
 
 
@@ -99,12 +100,12 @@ def test_a_value_that_would_not_round_trip_is_rejected(value, reason):
 
 @pytest.mark.parametrize("text", ["-1.50", "1E+9000", "1E-9000", "9" * 9_830], ids=len)
 def test_a_decimal_without_a_scale_in_the_schema_keeps_its_own(text):
-    read = SCHEMAS.read(WRITE({"unscaled": Decimal(text)}))
+    read = READER.read(WRITE({"unscaled": Decimal(text)}))
     assert read["unscaled"].as_tuple() == Decimal(text).as_tuple()
 
 
 def test_oneof_members_set_to_none_do_not_conflict():
-    read = SCHEMAS.read(WRITE({"card": None, "iban": "", "price": 3}))
+    read = READER.read(WRITE({"card": None, "iban": "", "price": 3}))
     assert (read["card"], read["iban"], str(read["price"])) == (None, "", "3.00")
 
 

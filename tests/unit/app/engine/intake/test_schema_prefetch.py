@@ -13,6 +13,7 @@ import onceflow
 from harness.awaiting import until
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.serde.schema_codec import use_json_for_schemas
+from onceflow.schemas.reader_schemas import SchemaRequest, SchemaSource
 from onceflow.schemas.registered_schema import encode_schema_prefix
 from onceflow.testing import TopologyDriver, WorkerFailed
 
@@ -92,14 +93,9 @@ async def test_async_calls_wait_for_schemas_in_record_order(tmp_path, monkeypatc
             await driver.feed(numbers, encode_schema_prefix(1) + b"\x02")
             await until(lambda: inflow.schemas.wait_reason)
             await driver.feed(numbers, encode_schema_prefix(2) + b"\x04")
-            await until(
-                lambda: (
-                    get_runtime(app).context.schemas.find_unknown_schema_prefixes(
-                        [encode_schema_prefix(2)]
-                    )
-                    == set()
-                )
-            )
+            source = SchemaSource(("numbers",), "value", ("numbers",))
+            second = SchemaRequest(source, encode_schema_prefix(2))
+            await until(lambda: second in get_runtime(app).context.schemas.fetched)
             assert called == []
             broken.clear()
             await driver.settle()

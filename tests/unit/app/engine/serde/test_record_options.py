@@ -13,6 +13,7 @@ from faust.models import fields
 from faust.serializers.registry import Registry
 
 import onceflow
+from harness.schemas.serializers import fetch_schemas
 from onceflow.engine.context.worker_context import get_context
 from onceflow.engine.serde.topic_codecs import build_topic_codecs
 from onceflow.schemas.registered_schema import encode_schema_prefix
@@ -162,7 +163,7 @@ def test_records_are_read_and_written_as_by_faust(name):
     app = onceflow.App("options", schema_registry="mock://tests")
     schemas = get_context(app).schemas
     number = schemas.registry.register("orders-value", "JSON", "{}")
-    schemas.fetch_schema(encode_schema_prefix(number))
+    fetch_schemas(schemas, encode_schema_prefix(number))
     plain = build_topic_codecs(app, app.topic("plain", value_type=record).schema, "plain")
     orders = app.topic("orders", value_type=record, value_serializer="json-schema")
     with_schema = build_topic_codecs(app, orders.schema, "orders")

@@ -8,14 +8,13 @@ import faust
 import pytest
 
 import onceflow
-from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import ConfigError
 from onceflow.ids import Partition
 from onceflow.kafka.records import RecordRun
 from onceflow.operate.records.input_line_encoder import LineFormat, LineToRecordEncoder
 from onceflow.operate.records.input_line_reader import InputLine, KeyTimeExtractor
 from onceflow.operate.records.json_records import build_record_document
-from onceflow.operate.schema_decoding import decode_with_schema
+from onceflow.operate.schema_decoding import TopicSchemas
 from onceflow.serialization.json_parsing import encode_plain_json
 
 PARTS = (
@@ -165,7 +164,7 @@ async def test_values_of_a_topic_with_a_schema_are_written_with_it():
     record = await lines.encode_line(InputLine(1, json.dumps({"id": 1, "customer": "ann"})))
     assert record.key == b"ann"
     assert record.value[:1] == b"\0"
-    assert decode_with_schema(get_runtime(app).context.schemas, record.value) == {
+    assert TopicSchemas(app, "orders").decode("value", record.value) == {
         "id": 1,
         "customer": "ann",
     }
