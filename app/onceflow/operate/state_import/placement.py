@@ -344,8 +344,8 @@ def _sample_decoded(
     context, codecs = runtime.context, source.channel.codecs
     registered = runtime.topic_registry.schema_topics.get(source.name)
     for _, run, indexes in _read_newest(runtime, source.name, state):
-        for prefix in find_missing_schemas(context, registered, run):
-            context.schemas.fetch_schema(prefix)
+        for request in find_missing_schemas(context, registered, run):
+            context.schemas.fetch_schema(request)
         for index in indexes:
             key = None
             value = None
