@@ -30,7 +30,7 @@ parse_strict_json = msgspec.json.Decoder().decode
 encode_simple_json: Callable[[Any], bytes] = msgspec.json.Encoder().encode
 """Encodes strings, integers, booleans, None, and lists and dicts of these values as JSON.
 
-This function gives the same output as orjson but needs less memory, because orjson allocates 4 kB
+This function gives the same output as orjson but needs less memory, because orjson allocates 1 kB
 for every result. A string with a lone surrogate raises UnicodeEncodeError.
 """
 
@@ -170,7 +170,7 @@ def bytes_to_json_value(raw: bytes) -> Any:
 def copy_bytes_to_free_spare_buffer(text: bytes) -> bytes:
     """Return a copy of orjson's output that takes only as much memory as it needs.
 
-    orjson allocates 4 kB for every result, even if the text is short.
+    orjson allocates 1 kB for every result, even if the text is short.
     """
     return _join_bytes((text, b""))
 
