@@ -80,11 +80,11 @@ def test_a_mistyped_topic_is_not_created(shop, tmp_path):
         assert f"Did you mean {shop.app_id}-orders" in err
 
 
-def test_an_invalid_line_is_reported_with_the_number_of_records_sent(shop, tmp_path):
+def test_a_streamed_invalid_line_is_reported_with_the_number_of_records_sent(shop, tmp_path):
     orders = f"{shop.app_id}-orders"
     (tmp_path / "orders.jsonl").write_text('{"customer": "a"}\n["b"]\n')
     code, _, err = shop.run(
-        "topic", "send", "APP", orders, "--file", "orders.jsonl", "--key", "customer"
+        "topic", "send", "APP", orders, "--file", "orders.jsonl", "--key", "customer", "--stream"
     )
     assert code == 2
     assert "-orders: 1" in err

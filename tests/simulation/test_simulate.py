@@ -18,8 +18,7 @@ from onceflow.cli import main
 from onceflow.errors import ConfigError, OnceflowError
 from onceflow.operate.simulation.report import FindingKind
 from onceflow.operate.simulation.sandbox_launcher import SandboxLauncher
-from onceflow.operate.simulation.sandbox_messages import Inspect
-from onceflow.operate.simulation.seed_sweep import RECORDS_MAX
+from onceflow.operate.simulation.sandbox_messages import RECORDS_MAX, Inspect
 
 PROGRAMS = Path(__file__).parent / "user_programs"
 SHOP = Path(__file__).parents[2] / "examples" / "shop"
@@ -264,11 +263,22 @@ def test_invalid_arguments_are_rejected(inputs, options, message):
         onceflow.simulate("billing:app", inputs, **options)
 
 
+@pytest.mark.long
+def test_an_indented_array_gives_its_records():
+    write_agent("pass")
+    Path("orders.json").write_text(json.dumps(ORDERS, indent=2))
+    report = onceflow.simulate("billing:app", {"orders": "orders.json"}, key="customer", seeds=1)
+    assert (report.findings, report.records) == ([], len(ORDERS))
+
+
 def test_the_command_exits_with_2_for_a_line_without_the_key(capfd):
     write_agent("pass")
     code, _, messages = command(capfd, "billing:app", "orders.jsonl", "--key", "client")
     assert code == 2
-    assert "orders.jsonl: Line 1 has no field 'client'. Nothing was simulated." in messages
+    assert (
+        "orders.jsonl was rejected, and nothing was simulated. Line 1 has no field 'client'"
+        in messages
+    )
 
 
 RUNNING_TOTAL = """\

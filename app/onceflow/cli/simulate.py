@@ -16,6 +16,7 @@ from onceflow.cli.shared_options import OutputOption, with_dataclass_options
 from onceflow.cli.target_app_options import AppPath
 from onceflow.cli.trial_run import (
     HasHeaders,
+    IsVerbatim,
     KeySeparator,
     LineOptions,
     NullText,
@@ -51,6 +52,7 @@ class InputLineFormatOptions:
     key_separator: KeySeparator = None
     null: NullText = None
     has_headers: HasHeaders = None
+    is_verbatim: IsVerbatim = False
 
     def read_input_files(self, arguments: list[str], topics: list[str]) -> list[InputFile]:
         """Read the input files that were given on the command line as ``[TOPIC=]FILE``.
@@ -59,7 +61,7 @@ class InputLineFormatOptions:
         be left out.
         """
         from onceflow.operate.simulation.sandbox_messages import InputFile
-        from onceflow.operate.simulation.seed_sweep import read_numbered_lines
+        from onceflow.operate.simulation.seed_sweep import read_input_bytes
 
         fields = {topic: field for topic, _, field in (k.rpartition("=") for k in self.key or ())}
         topic_files = [parse_topic_file_argument(each, topics) for each in arguments]
@@ -73,9 +75,9 @@ class InputLineFormatOptions:
             key = fields.get(topic, fields.get(""))
             options = LineOptions(key=key, time=self.time, key_separator=self.key_separator)
             separator = options.build_format().separator
-            name, lines = ("the input", None) if file == "-" else (file, file)
-            form = key, self.time, separator, self.null, self.has_headers
-            files.append(InputFile(topic, name, read_numbered_lines(lines), *form))
+            name, path = ("the input", None) if file == "-" else (file, file)
+            form = key, self.time, separator, self.null, self.has_headers, self.is_verbatim
+            files.append(InputFile(topic, name, read_input_bytes(path), *form))
         return files
 
 

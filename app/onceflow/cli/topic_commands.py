@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
+from collections import deque
 from dataclasses import dataclass
 from itertools import islice
 from typing import TYPE_CHECKING, Annotated
@@ -20,15 +21,11 @@ from onceflow.cli.shared_options import (
     with_dataclass_options,
 )
 from onceflow.cli.target_app_options import KafkaConnectionOptions
-from onceflow.cli.trial_run import (
-    LineOptions,
-    open_input_lines,
-)
+from onceflow.cli.trial_run import LineOptions
 from onceflow.decisions.harms import HarmName
 from onceflow.errors import ConfigError
 
 if TYPE_CHECKING:
-    from onceflow.operate.records.input_line_encoder import LineFormat
     from onceflow.operate.target_app import CommandTarget
 
 app = typer.Typer(
@@ -148,7 +145,9 @@ def send(
     ] = None,
     accepted: Annotated[list[str] | None, accept_option(HarmName.EXPIRING_RECORDS)] = None,
 ) -> None:
-    """Send records to a topic, one per line. Each line is a value, for example a JSON object.
+    """Send records to a topic. The input has JSON values in any layout, or one value per line.
+
+    The whole input is checked first, so a mistake in it sends nothing.
 
     A line printed by 'topic read -o json' or 'kcat -J' is sent as a whole record,
     with its key, timestamp and headers.
@@ -158,23 +157,17 @@ def send(
 
     Example: onceflow topic send shop:app orders --key customer --file orders.jsonl
     """
+    from onceflow.operate.records.checked_input import RecordInput
+    from onceflow.operate.records.topic_io import send_input_records
+
     target, name = _resolve_cluster_and_topic(options, names)
-    asyncio.run(_send_input_lines(target, name, file, lines.build_format(), accepted or []))
-
-
-async def _send_input_lines(
-    target: CommandTarget, name: str, file: str | None, line_format: LineFormat, accepted: list[str]
-) -> None:
-    from onceflow.operate.records import topic_io
-
-    counts = [0]
+    given = RecordInput(file, name, lines.is_streamed, print_message)
+    line_format = lines.build_format()
+    counts = deque([0], maxlen=1)
     try:
-        async with open_input_lines(file, name) as line_batches:
-            await topic_io.send_lines_as_records(
-                target, name, line_batches, line_format, counts.append, print_message, accepted
-            )
+        asyncio.run(send_input_records(target, given, line_format, counts.append, accepted or []))
     finally:
-        print_message(f"records sent to {name}: {counts[-1]}")
+        print_message(f"records sent to {name}: {counts[0]}")
 
 
 def _resolve_cluster_and_topic(

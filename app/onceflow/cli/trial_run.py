@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import sys
 import tempfile
-from collections.abc import AsyncIterator, Sequence
-from contextlib import AbstractAsyncContextManager, aclosing
+from collections.abc import Sequence
+from contextlib import AbstractAsyncContextManager, AsyncExitStack
 from dataclasses import dataclass
-from io import FileIO
+from itertools import count
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -22,8 +21,9 @@ from onceflow.errors import ConfigError
 
 if TYPE_CHECKING:
     from onceflow.cli.local_run_printer import LocalRunPrinter
+    from onceflow.operate.records.checked_input import RecordBatches, RecordInput
     from onceflow.operate.records.in_memory_app_runner import InMemoryAppRun
-    from onceflow.operate.records.input_line_encoder import LineFormat
+    from onceflow.operate.records.input_line_encoder import EncodedLineRecord, LineFormat
     from onceflow.operate.records.input_line_reader import InputLine
 
 app = typer.Typer()
@@ -31,8 +31,8 @@ app = typer.Typer()
 PRINTED_ENTRIES_MAX = 20
 """The maximum number of entries per table that ``onceflow try`` prints when the input ends."""
 
-LINES_MAX = 1_000_000
-"""The maximum number of lines in an input file of ``onceflow try``.
+RECORDS_MAX = 1_000_000
+"""The maximum number of records in an input file of ``onceflow try``.
 
 There is a limit because all records and their results stay in memory.
 """
@@ -77,6 +77,21 @@ HasHeaders = Annotated[
         show_default=False,
     ),
 ]
+IsVerbatim = Annotated[
+    bool,
+    typer.Option(
+        "--verbatim",
+        description="Take each line as one record, even if it is an array or invalid JSON.",
+    ),
+]
+IsStreamed = Annotated[
+    bool,
+    typer.Option(
+        "--stream",
+        description="Process each record as it arrives, for input that never ends. A mistake then "
+        "stops the command after the preceding records. Default: only from a terminal.",
+    ),
+]
 TimeField = Annotated[
     str | None,
     typer.Option(
@@ -110,6 +125,8 @@ class LineOptions:
     key_separator: KeySeparator = None
     null: NullText = None
     has_headers: HasHeaders = None
+    is_verbatim: IsVerbatim = False
+    is_streamed: IsStreamed = False
 
     def build_format(self, default_zone: str | None = None) -> LineFormat:
         from onceflow.columns.timestamp_parsing import load_time_zone
@@ -130,6 +147,7 @@ class LineOptions:
             separator and separator.replace("\\t", "\t"),
             self.null,
             self.has_headers,
+            self.is_verbatim,
         )
 
 
@@ -142,8 +160,9 @@ def try_out(
         list[str] | None,
         typer.Argument(
             metavar="[TOPIC=]FILE",
-            description="Input files with one record value per line. Default: standard input, "
-            "which '-' also selects. TOPIC= is required if the application reads several topics.",
+            description="Input files with JSON values in any layout, or one value per line. "
+            "Default: standard input, which '-' also selects. "
+            "TOPIC= is required if the application reads several topics.",
             show_default=False,
         ),
     ] = None,
@@ -163,6 +182,7 @@ def try_out(
     from onceflow.cli.local_run_printer import LocalRunPrinter
     from onceflow.engine.tables.time_uses import describe_zone_effect
     from onceflow.observe.logs import configure_logging
+    from onceflow.operate.records.checked_input import RecordInput
     from onceflow.operate.records.in_memory_app_runner import InMemoryAppRun
 
     runtime = load_runtime(app_path)
@@ -178,7 +198,11 @@ def try_out(
             parse_topic_file_argument(each, trial.inputs, trial.patterns)
             for each in inputs or [_STDIN]
         ]
-        asyncio.run(_run_app_on_input_files(trial, topic_files, printer))
+        given = [
+            RecordInput(None if file == _STDIN else file, topic, lines.is_streamed, print_message)
+            for topic, file in topic_files
+        ]
+        asyncio.run(_run_app_on_input_files(trial, given, printer))
     errors = [each for each in trial.diagnostics if each.stops_worker(is_strict=trial.is_strict)]
     for each in trial.diagnostics:
         print_message(f"{'error' if each in errors else 'warning'}: {each}")
@@ -202,7 +226,7 @@ def parse_topic_file_argument(
                 f"TOPIC=FILE, such as {(topics or ['TOPIC'])[0]}={text}."
             )
         topic, file = topics[0], text
-    if file != _STDIN and not Path(file).is_file():
+    if file != _STDIN and not Path(file).exists():
         raise ConfigError(f"There is no file {file}. No records were processed.")
     return topic, file
 
@@ -213,11 +237,16 @@ def _describe_inputs(topics: Sequence[str], patterns: Sequence[str]) -> str:
 
 
 async def _run_app_on_input_files(
-    trial: InMemoryAppRun, inputs: list[tuple[str, str]], printer: LocalRunPrinter
+    trial: InMemoryAppRun, inputs: list[RecordInput], printer: LocalRunPrinter
 ) -> None:
-    async with trial:
-        for topic, file in inputs:
-            await _process_input_file(trial, topic, file, printer)
+    async with trial, AsyncExitStack() as stack:
+        opened = [await stack.enter_async_context(_open_input(trial, each)) for each in inputs]
+        for given, batches in zip(inputs, opened, strict=True):
+            async for records in batches:
+                try:
+                    await trial.process_records(given.topic, records)
+                finally:
+                    printer.print_results(trial.take_new_results())
         await trial.finish()
         printer.print_results(trial.take_new_results())
         printer.print_tables(trial, PRINTED_ENTRIES_MAX)
@@ -226,31 +255,20 @@ async def _run_app_on_input_files(
             print_message(f"warning: Nothing reads {topic}. The application reads {read}.")
 
 
-async def _process_input_file(
-    trial: InMemoryAppRun, topic: str, file: str, printer: LocalRunPrinter
-) -> None:
-    async with open_input_lines(None if file == _STDIN else file, topic) as line_batches:
-        async for lines in line_batches:
-            if lines[-1].number > LINES_MAX:
-                raise ConfigError(
-                    f"{file} has more than {LINES_MAX:,} lines, the limit of 'onceflow try'. Run "
-                    "the application against Kafka instead; 'onceflow dev' starts a local broker."
-                )
-            try:
-                await trial.process_lines(topic, lines)
-            finally:
-                printer.print_results(trial.take_new_results())
+def _open_input(
+    trial: InMemoryAppRun, given: RecordInput
+) -> AbstractAsyncContextManager[RecordBatches]:
+    from onceflow.operate.records.checked_input import open_checked_records
 
+    encoder = trial.create_encoder(given.topic)
+    numbers = count(1)
 
-def open_input_lines(
-    file: str | None, topic: str
-) -> AbstractAsyncContextManager[AsyncIterator[list[InputLine]]]:
-    """Open ``file`` for reading in batches of lines. If ``file`` is None, open standard input.
+    async def encode(line: InputLine) -> EncodedLineRecord:
+        if next(numbers) > RECORDS_MAX:
+            raise ConfigError(
+                f"It has more than {RECORDS_MAX:,} records, the limit of 'onceflow try'. Run the "
+                "application against Kafka instead; 'onceflow dev' starts a local broker."
+            )
+        return await encoder.encode_line(line)
 
-    If standard input is a terminal, first prompt the user to type records for ``topic``.
-    """
-    from onceflow.operate.records.input_line_reader import stream_line_batches
-
-    if file is None and sys.stdin.isatty():
-        print_message(f"Type records for {topic}, one per line. Press Ctrl-D to finish.")
-    return aclosing(stream_line_batches(lambda: FileIO(file or os.dup(0)), file or "the input"))
+    return open_checked_records(given, encoder.layout, encode)

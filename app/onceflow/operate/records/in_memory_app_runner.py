@@ -23,8 +23,11 @@ from onceflow.engine.tables.row_decoders import create_row_decoder, decode_for_d
 from onceflow.observe.diagnostic_kinds import DiagnosticKind
 from onceflow.observe.diagnostics import Diagnostic
 from onceflow.observe.logs import strip_library_frames
-from onceflow.operate.records.input_line_encoder import LineFormat, LineToRecordEncoder
-from onceflow.operate.records.input_line_reader import InputLine
+from onceflow.operate.records.input_line_encoder import (
+    EncodedLineRecord,
+    LineFormat,
+    LineToRecordEncoder,
+)
 from onceflow.operate.state.changelog_entries import (
     ChangelogBatch,
     StateRow,
@@ -137,17 +140,19 @@ class InMemoryAppRun:
         ignored = *context.settings.ignore_diagnostics, *kinds
         context.settings = context.settings.model_copy(update={"ignore_diagnostics": ignored})
 
-    async def process_lines(self, topic: str, lines: Sequence[InputLine]) -> None:
-        """Feed input lines to the application as records of ``topic``, and wait for processing.
+    def create_encoder(self, topic: str) -> LineToRecordEncoder:
+        """Return an encoder for one input of ``topic``."""
+        return LineToRecordEncoder(self._app, topic, self._line_format)
+
+    async def process_records(self, topic: str, records: Sequence[EncodedLineRecord]) -> None:
+        """Feed records of ``topic`` to the application, and wait for their processing.
 
         Raises:
             WorkerFailed: an error occurred that would have stopped a real worker.
         """
         self._hidden_topics.add(topic)
         self._fed.add(topic)
-        encoder = LineToRecordEncoder(self._app, topic, self._line_format)
-        for line in lines:
-            key, value, time_s, headers = await encoder.encode_line(line)
+        for key, value, time_s, headers in records:
             number = 0 if key is None else None  # else keyless input would split the state
             if key is None and self._is_key_unknown:
                 self._accept_any_table_key()

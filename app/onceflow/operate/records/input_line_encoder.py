@@ -7,15 +7,16 @@ whole record as printed by ``onceflow topic read -o json`` or ``kcat -J``.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Mapping
+from decimal import Decimal
 from functools import partial
-from typing import Any, Final, NamedTuple
+from types import UnionType
+from typing import Annotated, Any, Final, NamedTuple, get_args, get_origin
 
 from onceflow.engine.adapter.joins import find_declared_topic
 from onceflow.engine.serde.schema_codec import SchemaSerde
 from onceflow.engine.serde.topic_codecs import TopicCodecs, build_value_decoder
-from onceflow.errors import OnceflowError
-from onceflow.kafka.records import Headers
+from onceflow.errors import ConfigError, OnceflowError
 from onceflow.operate.records.console_line_splitting import (
     ConsoleLineSplitter,
     InputColumnOptions,
@@ -26,6 +27,12 @@ from onceflow.operate.records.input_line_reader import (
     KeyTimeExtractor,
     build_line_error,
     encode_line_key,
+)
+from onceflow.operate.records.input_splitting import (
+    INVALID_JSON_REMEDY,
+    JSON_START,
+    ArrayMeaning,
+    InputLayout,
 )
 from onceflow.operate.records.json_records import ParsedJsonRecord, parse_json_record_line
 from onceflow.serialization.json_parsing import read_json
@@ -41,6 +48,7 @@ class LineFormat(NamedTuple):
     separator: str | None = None
     null: str | None = None
     has_headers: bool | None = None
+    is_verbatim: bool = False
 
 
 class EncodedLineRecord(NamedTuple):
@@ -49,20 +57,26 @@ class EncodedLineRecord(NamedTuple):
     key: bytes | None
     value: bytes | None
     time_s: float | None
-    headers: Headers
+    headers: list[tuple[str, bytes | None]]
 
 
 class LineToRecordEncoder:
-    """Encodes input lines as records of one topic."""
+    """Encodes the lines of one input as records of one topic.
+
+    Attributes:
+        layout: how to split the input into such lines.
+    """
 
     def __init__(self, app: Any, topic: str, line_format: LineFormat) -> None:
         self._topic = topic
         self._line_format = line_format
         self._codecs: TopicCodecs | None = None
         self._is_json = False
+        value_type = None
         if app is not None:
             described: Any = find_declared_topic(app, topic)
             self._codecs, schema = described.codecs, described.schema
+            value_type = schema.value_type
             self._decode_value = build_value_decoder(app.serializers, schema.value_type, "json")
             is_text = schema.value_type in (str, bytes) and not schema.value_serializer
             serializer = schema.value_serializer or app.serializers.value_serializer
@@ -74,13 +88,25 @@ class LineToRecordEncoder:
         self._key_schema = None if schemas is None else schemas.keys
         has_schema = schemas is not None and schemas.values is not None
         self._columns = ConsoleLineSplitter(options, is_json=self._is_json or has_schema)
+        has_fields = line_format.fields.has_fields
+        self._needs_json = self._is_json or has_schema or has_fields
+        self._first_non_json: ConfigError | None = None
+        is_by_line = line_format.is_verbatim or line_format.separator is not None
+        self.layout = InputLayout(
+            is_by_line=is_by_line,
+            is_json=self._needs_json and not is_by_line,
+            arrays=ArrayMeaning.RECORDS if has_fields else _find_array_meaning(value_type),
+        )
 
     async def encode_line(self, line: InputLine) -> EncodedLineRecord:
         """Encode one input line as a record."""
         printed = parse_json_record_line(line.text)
         if printed is not None:
+            self._needs_json = True  # Other text among printed records is no record.
             return await self._encode_printed_record(line, printed)
         key_text, text, time_s, headers = self._columns.split(line)
+        if text is not None and not self._line_format.is_verbatim:
+            self._check_json(line, text)
         key = None if key_text is None else key_text.encode()
         if key is not None:
             key = await self._encode_printed_key(
@@ -88,7 +114,6 @@ class LineToRecordEncoder:
             )
         elif self._line_format.separator is None and text is not None:
             line = InputLine(line.number, text)
-            self._check_no_text_before_json(line)
             field, field_time_s = self._line_format.fields.extract(line)
             key = await self._encode_key(line, field)
             time_s = time_s if field_time_s is None else field_time_s
@@ -124,20 +149,26 @@ class LineToRecordEncoder:
             return key
         return await self._encode_with_schema(line, self._key_schema, partial(read_json, json))
 
-    def _check_no_text_before_json(self, line: InputLine) -> None:
-        """Reject a line such as ``key:{"a": 1}`` if the topic's values are JSON.
+    def _check_json(self, line: InputLine, value: str) -> None:
+        """Reject a value that is not JSON, if the topic, the options or other values call for it.
 
-        The text before the JSON is probably a key. Without ``--key-separator``, it would become
-        part of the record's value.
+        Among JSON values, other text is a title, a comment or a fragment, and not a record.
         """
-        before = _KEY_BEFORE_JSON.match(line.text) if self._is_json else None
-        if before is not None:
-            raise build_line_error(
-                line,
-                f"has text before its JSON, but the values of {self._topic} are JSON",
-                "If that text is the key, as kcat and Kafka's console tools print it, add "
-                f"--key-separator {before[1]!r}",
-            )
+        self._needs_json = self._needs_json or bool(JSON_START.match(value))
+        if self._first_non_json is None:
+            try:
+                read_json(value)
+            except ValueError as error:
+                self._first_non_json = self._build_non_json_error(line, value, error)
+        if self._needs_json and self._first_non_json is not None:
+            raise self._first_non_json
+
+    def _build_non_json_error(self, line: InputLine, value: str, error: ValueError) -> ConfigError:
+        remedy = INVALID_JSON_REMEDY
+        if self._line_format.separator is None and (before := _KEY_BEFORE_JSON.match(value)):
+            remedy += f". If it starts with a key, add --key-separator {before[1]!r}"
+        cause = getattr(error, "msg", error)  # Its own line number is always 1.
+        return build_line_error(line, f"is not valid JSON: {cause}", remedy)
 
     async def _encode_key(self, line: InputLine, key: Any) -> bytes | None:
         codecs = self._codecs
@@ -168,6 +199,27 @@ class LineToRecordEncoder:
         except Exception as error:
             why = f"does not match the schema of {self._topic}: {error}"
             raise build_line_error(line, why, "Use the fields and types of the schema") from error
+
+
+def _find_array_meaning(value_type: Any) -> ArrayMeaning:
+    """Return what an array in the input stands for, given the topic's ``value_type``."""
+    if value_type in (int, float, Decimal):
+        return ArrayMeaning.RECORDS
+    return ArrayMeaning.VALUE if _may_be_array(value_type) else ArrayMeaning.UNKNOWN
+
+
+def _may_be_array(value_type: Any) -> bool:
+    value_type = getattr(value_type, "__value__", value_type)  # The target of a type alias.
+    kind: Any = get_origin(value_type) or value_type
+    if kind in (UnionType, Annotated):
+        return any(map(_may_be_array, get_args(value_type)))
+    if not isinstance(kind, type) or issubclass(kind, (Mapping, str, bytes)):
+        return False
+    return (
+        issubclass(kind, Collection)
+        or getattr(value_type, "__pydantic_root_model__", False)
+        or getattr(getattr(value_type, "__struct_config__", None), "array_like", False)
+    )
 
 
 def _return_key_unchanged(key: Any) -> Any:

@@ -7,7 +7,6 @@ the header that workers use for the same purpose. Only onceflow reads that heade
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
-from contextlib import closing
 from dataclasses import dataclass
 from typing import Final
 
@@ -21,13 +20,11 @@ from onceflow.engine.execution.output_timestamp_policy import (
 )
 from onceflow.engine.runtime.topology_description import describe_topology
 from onceflow.errors import ConfigError
-from onceflow.kafka.admin import KafkaAdmin
 from onceflow.kafka.records import Headers
 from onceflow.operate.target_app import CommandTarget
 from onceflow.text_sanitizing import format_duration
 
-_ASSUMED_CONFIG: Final = {"retention.ms": str(7 * 86_400_000)}
-"""Kafka's default, which applies if the ACLs hide a topic's settings."""
+_AHEAD_CONFIG: Final = "message.timestamp.after.max.ms"
 
 
 @dataclass(eq=False, kw_only=True)
@@ -36,6 +33,7 @@ class SentTimePlacer:
 
     Fields:
         oldest_ms: The age from which the topic deletes or rejects a record; None without a limit.
+        ahead_ms: How far in the future a timestamp may be; None without a limit.
         is_restamped: Whether the broker replaces all timestamps.
         is_read_by_app: Whether the application that the command names reads the topic.
         is_accepted: Whether the user wants the timestamps despite the retention.
@@ -43,6 +41,7 @@ class SentTimePlacer:
 
     topic: str
     oldest_ms: int | None
+    ahead_ms: int | None
     is_restamped: bool
     is_read_by_app: bool
     is_accepted: bool
@@ -53,6 +52,12 @@ class SentTimePlacer:
         self, line: int, time_ms: int | None, headers: Headers | None
     ) -> tuple[int | None, Headers | None]:
         """Return the timestamp and the headers of a record, or raise `ConfigError`."""
+        if time_ms and self.ahead_ms is not None and time_ms - wall_ms() > self.ahead_ms:
+            raise ConfigError(
+                f"The time of line {line} is more than {format_duration(self.ahead_ms / 1000)} in "
+                f"the future, so {self.topic} would reject the record. Correct the time or its "
+                f"zone, or raise the topic's {_AHEAD_CONFIG}."
+            )
         if time_ms is None or self.is_accepted:
             return time_ms, headers
         is_expiring = self.oldest_ms is not None and wall_ms() - time_ms > self.oldest_ms
@@ -74,26 +79,27 @@ class SentTimePlacer:
         return Harm(
             HarmName.EXPIRING_RECORDS,
             f"The time of line {line} is more than {format_duration((self.oldest_ms or 0) / 1000)} "
-            f"ago, so {self.topic} would reject the record, or delete it before it is read. This "
-            "line and the following ones were not sent. Name an application that reads the topic, "
-            "which then gets the time from a header, or raise the topic's retention.ms.",
+            f"ago, so {self.topic} would reject the record, or delete it before it is read. Name "
+            "an application that reads the topic, which then gets the time from a header, or raise "
+            "the topic's retention.ms.",
         )
 
 
-async def create_time_placer(
-    target: CommandTarget, topic: str, accepted: Collection[str], report: Callable[[str], None]
+def create_time_placer(
+    target: CommandTarget,
+    topic: str,
+    config: Mapping[str, str],
+    accepted: Collection[str],
+    report: Callable[[str], None],
 ) -> SentTimePlacer:
-    config: Mapping[str, str]
-    with closing(KafkaAdmin(target.config)) as admin:
-        try:
-            config = (await admin.fetch_topic_configs([topic]))[topic]
-        except ConfigError:
-            config = _ASSUMED_CONFIG
+    is_restamped = config.get("message.timestamp.type") == "LogAppendTime"
+    ahead = None if is_restamped else config.get(_AHEAD_CONFIG)
     runtime = target.runtime
     return SentTimePlacer(
         topic=topic,
         oldest_ms=max_safe_record_age_ms(config),
-        is_restamped=config.get("message.timestamp.type") == "LogAppendTime",
+        ahead_ms=None if ahead is None else int(ahead),
+        is_restamped=is_restamped,
         is_read_by_app=runtime is not None
         and (
             topic in describe_topology(runtime).read_topics

@@ -7,10 +7,10 @@ immediately, and running the command again sends them all again.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import closing
 from difflib import get_close_matches
-from typing import Any
+from typing import Any, Final
 
 from onceflow.engine.adapter.joins import find_declared_topic
 from onceflow.engine.runtime.topology_description import describe_topology
@@ -20,12 +20,21 @@ from onceflow.kafka.admin import KafkaAdmin
 from onceflow.kafka.changelog_reader import LOG_END, ChangelogReader, poll_until_end
 from onceflow.kafka.errors import ProducerFull
 from onceflow.kafka.idempotent_producer import NonTransactionalProducer
+from onceflow.kafka.record_size import TOPIC_LIMIT_CONFIG, RecordSizeLimit
 from onceflow.kafka.records import RecordRun
 from onceflow.limits import FLUSH_S_MAX
-from onceflow.operate.records.input_line_encoder import LineFormat, LineToRecordEncoder
-from onceflow.operate.records.input_line_reader import InputLine
+from onceflow.operate.records.checked_input import RecordBatches, RecordInput, open_checked_records
+from onceflow.operate.records.input_line_encoder import (
+    EncodedLineRecord,
+    LineFormat,
+    LineToRecordEncoder,
+)
+from onceflow.operate.records.input_line_reader import InputLine, build_line_error
 from onceflow.operate.records.sent_times import create_time_placer
 from onceflow.operate.target_app import CommandTarget
+
+_ASSUMED_CONFIG: Final = {"retention.ms": str(7 * 86_400_000)}
+"""Kafka's default, which applies if the ACLs hide a topic's settings."""
 
 
 async def resolve_start_offsets(
@@ -92,38 +101,68 @@ def read_committed_topic_records(
         yield from filter(None, poll_until_end(reader, is_followed=is_followed))
 
 
-async def send_lines_as_records(
+async def send_input_records(
     target: CommandTarget,
-    topic: str,
-    line_batches: AsyncIterator[list[InputLine]],
+    given: RecordInput,
     line_format: LineFormat,
     count_sent: Callable[[int], None],
-    report: Callable[[str], None],
     accepted: Collection[str] = (),
 ) -> None:
-    """Send each input line to a topic as a record, using the application's serializers, if any.
+    """Send the records of an input to a topic, using the application's serializers, if any.
 
     A missing topic is created if the application declares it. After each batch, ``count_sent``
     receives the number of records sent so far.
     """
+    topic = given.topic
     await _ensure_topic(target, topic)
     encoder = LineToRecordEncoder(target.app, topic, line_format)
     if target.app is not None:
         await find_declared_topic(target.app, topic).resolve_key_quoting()
-    times = await create_time_placer(target, topic, accepted, report)
+    config = await _fetch_topic_config(target, topic)
+    times = create_time_placer(target, topic, config, accepted, given.report)
+    size_limit = RecordSizeLimit(topic, target.config.options)
+    size_limit.set_topic_limit(int(config.get(TOPIC_LIMIT_CONFIG, 0)) or None)
+    is_compacted = "compact" in config.get("cleanup.policy", "")
+
+    async def encode_for_topic(line: InputLine) -> EncodedLineRecord:
+        key, value, time_s, headers = await encoder.encode_line(line)
+        time_ms, headers = times.place_time(line.number, _to_ms(time_s), headers)
+        if key is None and is_compacted:
+            why = f"has no key, which the compacted topic {topic} requires"
+            raise build_line_error(line, why, "Give each record a key, as with --key")
+        if excess := size_limit.describe_excess(key, value, headers):
+            raise build_line_error(line, f"has a record of {excess}", "Raise that limit")
+        return EncodedLineRecord(key, value, None if time_ms is None else time_s, headers or [])
+
+    async with open_checked_records(given, encoder.layout, encode_for_topic) as batches:
+        await _send_batches(target, topic, batches, count_sent)
+
+
+def _to_ms(time_s: float | None) -> int | None:
+    return None if time_s is None else round(time_s * 1000)
+
+
+async def _fetch_topic_config(target: CommandTarget, topic: str) -> Mapping[str, str]:
+    with closing(KafkaAdmin(target.config)) as admin:
+        try:
+            return (await admin.fetch_topic_configs([topic]))[topic]
+        except ConfigError:
+            return _ASSUMED_CONFIG
+
+
+async def _send_batches(
+    target: CommandTarget, topic: str, batches: RecordBatches, count_sent: Callable[[int], None]
+) -> None:
     producer = NonTransactionalProducer(target.config)
     count = 0
     try:
-        async for lines in line_batches:
+        async for records in batches:
             sent: list[asyncio.Future[Any]] = []
             try:
-                for line in lines:
-                    key, value, time_s, headers = await encoder.encode_line(line)
-                    time_ms = None if time_s is None else round(time_s * 1000)
-                    time_ms, headers = times.place_time(line.number, time_ms, headers)
+                for key, value, time_s, headers in records:
                     sent.append(
                         await _send_with_backpressure(
-                            producer, topic, value, key, None, time_ms, headers
+                            producer, topic, value, key, None, _to_ms(time_s), headers
                         )
                     )
             finally:

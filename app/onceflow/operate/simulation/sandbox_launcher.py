@@ -14,7 +14,6 @@ from typing import Any, Final, Self
 
 import msgspec
 
-from onceflow.errors import ConfigError
 from onceflow.observe.logs import LIBRARY_PATHS
 from onceflow.operate.simulation.report import Finding, FindingKind
 from onceflow.operate.simulation.sandbox import BLOCKED_TEXT, START_THREAD
@@ -113,16 +112,6 @@ def build_blocked_operation_finding(operation: str, origin: OperationOrigin) -> 
         origin.agent,
         origin.record,
     )
-
-
-def build_input_error(error: ConfigError, file: str) -> ConfigError:
-    """Reword an error about a line of an input file, for use by ``onceflow simulate``.
-
-    The original message may say that the preceding lines were processed. The new message says
-    that nothing was simulated, and names the file.
-    """
-    text = str(error).replace("The preceding lines were processed", "Nothing was simulated")
-    return ConfigError(text if file in text else f"{file}: {text}")
 
 
 def _parse_sandbox_task_outcome(response: Any, traceback_file: Path) -> SandboxTaskOutcome:

@@ -11,6 +11,8 @@ import socket
 import sys
 from datetime import UTC
 from importlib import import_module
+from io import BytesIO
+from itertools import chain, islice
 from types import FrameType, ModuleType
 from typing import Any, Final
 
@@ -21,7 +23,8 @@ from onceflow.engine.runtime.topology_description import describe_topology
 from onceflow.engine.serde.schema_codec import install_schema_formats, use_json_for_schemas
 from onceflow.errors import ConfigError, OnceflowError
 from onceflow.operate.records.input_line_encoder import LineFormat, LineToRecordEncoder
-from onceflow.operate.records.input_line_reader import InputLine, KeyTimeExtractor
+from onceflow.operate.records.input_line_reader import KeyTimeExtractor
+from onceflow.operate.records.input_splitting import split_input
 from onceflow.operate.simulation.duplicate_http_calls import HttpCallRecorder
 from onceflow.operate.simulation.http_stub import HttpStub
 from onceflow.operate.simulation.per_worker_app_import import AppModuleIsolator
@@ -30,9 +33,9 @@ from onceflow.operate.simulation.sandbox import START_THREAD, Sandbox
 from onceflow.operate.simulation.sandbox_launcher import (
     PRELOAD_VARIABLE,
     build_blocked_operation_finding,
-    build_input_error,
 )
 from onceflow.operate.simulation.sandbox_messages import (
+    RECORDS_MAX,
     InputFile,
     InputRecord,
     Inspect,
@@ -203,16 +206,23 @@ def _inspect_app(
 async def _encode_input_file(app: Any, file: InputFile) -> list[InputRecord]:
     # The runs are only compared with each other, so any zone will do for local times.
     line_format = LineFormat(
-        KeyTimeExtractor(file.key, file.time, UTC), file.separator, file.null, file.has_headers
+        KeyTimeExtractor(file.key, file.time, UTC),
+        file.separator,
+        file.null,
+        file.has_headers,
+        file.is_verbatim,
     )
     encoder = LineToRecordEncoder(app, file.topic, line_format)
     records: list[InputRecord] = []
-    for number, text in file.lines:
-        try:
-            key, value, time_s, headers = await encoder.encode_line(InputLine(number, text))
-        except ConfigError as error:
-            raise build_input_error(error, file.name) from error
-        timestamp_ms = None if time_s is None else round(time_s * 1000)
-        source = f"{file.name}, line {number}"
-        records.append(InputRecord(file.topic, key, value, timestamp_ms, [*headers], source))
+    lines = chain.from_iterable(split_input(BytesIO(file.content).read, encoder.layout))
+    try:
+        for line in islice(lines, RECORDS_MAX + 1):
+            key, value, time_s, headers = await encoder.encode_line(line)
+            timestamp_ms = None if time_s is None else round(time_s * 1000)
+            source = f"{file.name}, line {line.number}"
+            records.append(InputRecord(file.topic, key, value, timestamp_ms, [*headers], source))
+    except ConfigError as error:
+        raise ConfigError(
+            f"{file.name} was rejected, and nothing was simulated. {error}"
+        ) from error
     return records

@@ -3,12 +3,19 @@
 from __future__ import annotations
 
 from enum import StrEnum
-from typing import Any
+from typing import Any, Final
 
 from msgspec import UNSET, Struct, field
 
 from onceflow.observe.diagnostics import Diagnostic
 from onceflow.operate.simulation.report import Finding, RecordPosition
+
+RECORDS_MAX: Final = 10_000
+"""The maximum number of input records of a simulation.
+
+The whole input is processed once per random seed. A few hundred records usually exercise as much
+code as a larger input.
+"""
 
 
 class StubResponse(Struct, forbid_unknown_fields=True):
@@ -27,16 +34,17 @@ class StubResponse(Struct, forbid_unknown_fields=True):
 
 
 class InputFile(Struct):
-    """The numbered input lines for one topic, and the options for parsing them."""
+    """The input for one topic, and the options for parsing it."""
 
     topic: str
     name: str
-    lines: list[tuple[int, str]]
+    content: bytes
     key: str | None = None
     time: str | None = None
     separator: str | None = None
     null: str | None = None
     has_headers: bool | None = None
+    is_verbatim: bool = False
 
 
 class InputRecord(Struct, array_like=True):

@@ -8,16 +8,15 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass, replace
-from io import FileIO, RawIOBase
+from io import BufferedReader, FileIO
 from pathlib import Path
 from textwrap import indent
-from typing import Any, Final, cast
+from typing import Any, Final
 
 import msgspec
 
 from onceflow.environment import env
 from onceflow.errors import ConfigError, OnceflowError
-from onceflow.operate.records.input_line_reader import read_line_batches
 from onceflow.operate.simulation.difference_diagnosis import (
     FindingWithAffectedOutputs,
     NondeterminismCauseFinder,
@@ -30,8 +29,9 @@ from onceflow.operate.simulation.report import (
     SimulationReport,
     build_diagnostic_finding,
 )
-from onceflow.operate.simulation.sandbox_launcher import SandboxLauncher, build_input_error
+from onceflow.operate.simulation.sandbox_launcher import SandboxLauncher
 from onceflow.operate.simulation.sandbox_messages import (
+    RECORDS_MAX,
     InputFile,
     InputRecord,
     Inspect,
@@ -43,12 +43,8 @@ from onceflow.operate.simulation.sandbox_messages import (
 )
 from onceflow.simulation.scheduler import START_WALL_S
 
-RECORDS_MAX: Final = 10_000
-"""The maximum number of input records of a simulation.
-
-The whole input is processed once per random seed. A few hundred records usually exercise as much
-code as a larger input.
-"""
+_INPUT_BYTES_MAX: Final = 1 << 28
+"""Ends an endless pipe. An input is held in memory, and only the sandbox can count its records."""
 
 _YEAR_S: Final = 365 * 86_400
 _DEFAULT_RECORD_AGE_S: Final = 86_400
@@ -86,6 +82,7 @@ def simulate(  # noqa: PLR0913 - the options of the command
     jobs: int | None = None,
     responses: Iterable[Mapping[str, Any]] = (),
     accept: Iterable[str] = (),
+    verbatim: bool = False,
 ) -> SimulationReport:
     """Run an application under simulated crashes and rebalances, and report its mistakes.
 
@@ -94,8 +91,8 @@ def simulate(  # noqa: PLR0913 - the options of the command
 
     Args:
         app: The application as `MODULE:APP`. It is imported afresh for every simulated worker.
-        inputs: Maps each topic name to its input. An input is either the path of a file with
-            one value per line, or an iterable of values that can be encoded as JSON. The
+        inputs: Maps each topic name to its input. An input is either the path of a file, as
+            for `onceflow try`, or an iterable of values that can be encoded as JSON. The
             limit is 10,000 records in total.
         key: The name of the field that holds each record's key. To use a different field for
             each topic, pass a dict that maps topic names to field names.
@@ -107,6 +104,7 @@ def simulate(  # noqa: PLR0913 - the options of the command
             pattern), `method`, `status`, `json`, `text`, `headers` and `idempotent`. The first
             match applies. Other requests get the status 200 and the body `{}`.
         accept: The names of the topics, tables and sinks whose results may differ between runs.
+        verbatim: Whether each line of a file is one record, even if it is an array or invalid JSON.
 
     Returns:
         A report with the attributes `findings` and `notes`. Its method `assert_no_findings()`
@@ -118,13 +116,14 @@ def simulate(  # noqa: PLR0913 - the options of the command
     """
     files: list[InputFile] = []
     for topic, source in inputs.items():
-        if isinstance(source, str | Path):
-            name, lines = str(source), read_numbered_lines(str(source))
-        else:
-            texts = (msgspec.json.encode(value).decode() for value in source)
-            name, lines = f"inputs[{topic!r}]", list(enumerate(texts, 1))
         field = key if key is None or isinstance(key, str) else key.get(topic)
-        files.append(InputFile(topic, name, lines, field, time))
+        if isinstance(source, str | Path):
+            content = read_input_bytes(str(source))
+            files.append(InputFile(topic, str(source), content, field, time, is_verbatim=verbatim))
+        else:
+            content = msgspec.json.Encoder().encode_lines(source)
+            name = f"inputs[{topic!r}]"
+            files.append(InputFile(topic, name, content, field, time, is_verbatim=True))
     chosen = [*(range(1, seeds + 1) if isinstance(seeds, int) else seeds)]
     options = SimulationOptions(
         chosen,
@@ -137,23 +136,22 @@ def simulate(  # noqa: PLR0913 - the options of the command
         return run_simulation(launcher, files, options)
 
 
-def read_numbered_lines(file: str | None) -> list[tuple[int, str]]:
-    """Return the numbered lines of a file, or of the standard input."""
-    name = file or "the input"
-    lines: list[tuple[int, str]] = []
+def read_input_bytes(file: str | None) -> bytes:
+    """Return the content of a file, or of the standard input."""
+    name = file or "The input"
     try:
-        with FileIO(file or os.dup(0)) as source:
-            for chunk in read_line_batches(cast("RawIOBase", source), name):
-                lines += [(line.number, line.text) for line in chunk]
-                if len(lines) > RECORDS_MAX:
-                    break
+        with BufferedReader(FileIO(file or os.dup(0))) as source:
+            content = source.read(_INPUT_BYTES_MAX + 1)
     except OSError as error:
         raise ConfigError(
             f"{name} cannot be read: {error.strerror}. Check the path and its permissions."
         ) from error
-    except ConfigError as error:
-        raise build_input_error(error, name) from error
-    return lines
+    if len(content) > _INPUT_BYTES_MAX:
+        raise ConfigError(
+            f"{name} has more than {_INPUT_BYTES_MAX >> 20} MiB. Nothing was simulated. Use a "
+            "sample; a few hundred records are enough."
+        )
+    return content
 
 
 def parse_stub_responses(raw: object) -> list[StubResponse]:
@@ -171,17 +169,17 @@ def run_simulation(
     launcher: SandboxLauncher, files: Sequence[InputFile], options: SimulationOptions
 ) -> SimulationReport:
     """Simulate the application with and without faults, and return a report of its mistakes."""
-    count = sum(len(file.lines) for file in files)
+    if not options.seeds or options.workers < 1 or (options.jobs or 1) < 1:
+        raise ConfigError("seeds, workers and jobs must be at least 1. Nothing was simulated.")
+    inspected = raise_if_task_failed(launcher.perform(Inspect(options.responses, [*files])))
+    count = len(inspected.records)
+    if inspected.error is not None:
+        return SimulationReport(inspected.findings, [], 0, count, {})
     if not 0 < count <= RECORDS_MAX:
         raise ConfigError(
             f"The input has {f'more than {RECORDS_MAX:,}' if count else 'no'} records. Nothing was "
             f"simulated. Use a sample of 1 to {RECORDS_MAX:,} records; a few hundred are enough."
         )
-    if not options.seeds or options.workers < 1 or (options.jobs or 1) < 1:
-        raise ConfigError("seeds, workers and jobs must be at least 1. Nothing was simulated.")
-    inspected = raise_if_task_failed(launcher.perform(Inspect(options.responses, [*files])))
-    if inspected.error is not None:
-        return SimulationReport(inspected.findings, [], 0, count, {})
     workload = _build_workload(inspected.records, options)
     reference = raise_if_task_failed(launcher.perform(Run(workload)))
     if reference.error is not None:

@@ -88,10 +88,16 @@ def run(capfd, monkeypatch, tmp_path):
     return call
 
 
-def test_records_from_a_pipe_show_what_is_sent_stored_and_failed(run):
-    code, out, err = run(
-        SHOP, "--time", "at", typed=order("ann", 3) + order("bob", -1) + "nix\n" + order("ann", 4)
-    )
+def test_a_bad_line_keeps_all_files_from_being_processed(run, tmp_path):
+    (tmp_path / "good.jsonl").write_text(order("ann", 3))
+    code, out, err = run(SHOP, "good.jsonl", "-", typed=order("bob", 4) + "nix\n")
+    assert (code, out) == (2, "")
+    assert "no records were processed. Line 2 is not valid JSON" in err
+
+
+def test_streamed_records_show_what_is_sent_stored_and_failed(run):
+    typed = order("ann", 3) + order("bob", -1) + "nix\n" + order("ann", 4)
+    code, out, err = run(SHOP, "--time", "at", "--stream", typed=typed)
     assert code == 2
     assert "Line 3 is not valid JSON" in err
     assert "a refund for bob" in err

@@ -41,7 +41,10 @@ async def test_a_test_needs_no_registry(tmp_path):
 async def test_lines_of_text_are_json_in_place_of_values_with_schemas(tmp_path):
     app = make_app("json-schema", schema_registry="http://registry:8081")
     async with InMemoryAppRun(app, tmp_path, LineFormat(KeyTimeExtractor())) as trial:
-        await trial.process_lines("orders", [InputLine(1, '{"customer": "ann", "cents": 5}')])
+        line = InputLine(1, '{"customer": "ann", "cents": 5}')
+        await trial.process_records(
+            "orders", [await trial.create_encoder("orders").encode_line(line)]
+        )
         [sent] = [
             each for each in trial.take_new_results() if isinstance(each, DecodedOutputRecord)
         ]

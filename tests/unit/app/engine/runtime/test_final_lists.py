@@ -6,8 +6,8 @@ import pytest
 
 import onceflow
 from onceflow.operate.records.in_memory_app_runner import InMemoryAppRun
-from onceflow.operate.records.input_line_encoder import LineFormat
-from onceflow.operate.records.input_line_reader import InputLine, KeyTimeExtractor
+from onceflow.operate.records.input_line_encoder import EncodedLineRecord, LineFormat
+from onceflow.operate.records.input_line_reader import KeyTimeExtractor
 from onceflow.testing import TopologyDriver
 
 
@@ -44,5 +44,6 @@ async def test_end_of_input_releases_only_the_last_list(tmp_path, within, is_cha
 async def test_try_does_not_wait_for_full_lists(tmp_path):
     app = make_app(600, is_chained=True)
     async with InMemoryAppRun(app, tmp_path, LineFormat(KeyTimeExtractor())) as run:
-        await run.process_lines("readings", [InputLine(1, "7"), InputLine(2, "8")])
+        records = [EncodedLineRecord(None, value, None, []) for value in (b"7", b"8")]
+        await run.process_records("readings", records)
         assert [each.value for each in run.take_new_results() if each.topic == "out"] == [1, 1]

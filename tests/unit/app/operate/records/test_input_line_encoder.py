@@ -29,11 +29,11 @@ KCAT = (
 )
 
 
-def writer(*, separator=None, key=None, null=None, has_headers=None, **topic):
+def writer(*, separator=None, key=None, null=None, has_headers=None, is_verbatim=False, **topic):
     app = onceflow.App("lines", broker="onceflow://localhost:1")
     app.topic("orders", **({"value_serializer": "json", "key_type": str} | topic))
     return LineToRecordEncoder(
-        app, "orders", LineFormat(KeyTimeExtractor(key), separator, null, has_headers)
+        app, "orders", LineFormat(KeyTimeExtractor(key), separator, null, has_headers, is_verbatim)
     )
 
 
@@ -85,7 +85,7 @@ POSITION = "CreateTime:1500\tPartition:0\tOffset:3\t"
         ('{"id":1}:{"a":"b"}', COLON, (b'{"id":1}', b'{"a":"b"}', None, [])),
         ('"a:b":5', COLON, (b'"a:b"', b"5", None, [])),
         ("ann:12:30", COLON | RAW, (b"ann", b"12:30", None, [])),
-        ('ann:{"broken":1', COLON, (b"ann", b'{"broken":1', None, [])),
+        ('ann:{"broken":1', COLON | {"is_verbatim": True}, (b"ann", b'{"broken":1', None, [])),
         ("user:1\ta\tb", TAB | RAW, (b"user:1", b"a\tb", None, [])),
         ("Offset:3\t5", TAB, (b"Offset:3", b"5", None, [])),
         ("CreateTime:1500:Offset:3:ann:5", COLON, (b"ann", b"5", 1.5, [])),
@@ -116,6 +116,8 @@ async def test_a_line_becomes_the_record_that_a_tool_printed(line, options, expe
         ('user:1:{"a":1}', COLON | RAW, "--key-separator"),
         ("user:1:null", COLON, "--key-separator"),
         ('{"a":1}', COLON, "--key-separator"),
+        ('ann:{"broken":1', COLON, "--verbatim"),
+        ("ann:{", COLON | RAW, "--verbatim"),
         ("a:1\tann\t{}", TAB | RAW, "--headers"),
         ("a:1\tann\t5", TAB, "--headers"),
         (POSITION + "a:1\tann\ttext", TAB | RAW, "--headers"),
