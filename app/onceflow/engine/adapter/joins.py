@@ -33,6 +33,7 @@ from onceflow.engine.api_types import K, V
 from onceflow.engine.clients.topic_creation import PAIRS_SUFFIX, REPARTITION_CONFIG
 from onceflow.engine.context.worker_context import get_context
 from onceflow.engine.execution.record_event import RecordEvent, current_record
+from onceflow.engine.intake.schema_prefetch import describe_schema_source
 from onceflow.engine.joins.key_formats import JoinKeyFormats
 from onceflow.engine.output.oversized_records import find_size_errors
 from onceflow.engine.output.sender import can_send_batch
@@ -42,7 +43,7 @@ from onceflow.engine.serde.topic_codecs import TopicCodecs
 from onceflow.engine.tables.stream_join_table import StreamJoinBufferTable, StreamJoinResults
 from onceflow.engine.tables.timers import DormantTimers, Timers
 from onceflow.engine.topology.agent_inspection import get_topic_names
-from onceflow.errors import ConfigError
+from onceflow.errors import ConfigError, Unreachable
 from onceflow.kafka.records import RecordRun
 from onceflow.observe import metric_definitions
 from onceflow.state.join_buffer_codec import pack_joined_values, unpack_joined_values
@@ -314,6 +315,21 @@ class DirectJoinInput(JoinInputTopics):
         )
         pairs.halves = partial(self.pairs.build_side_batches, pairs, results.lefts, results.rights)
         return stop, pairs
+
+    async def fetch_buffered_schemas(self, pairs: RecordBatch) -> None:
+        """Fetch the schemas of pairs, whose older records another worker may have buffered."""
+        codec = self.pairs.schema.value_serializer
+        if not isinstance(codec, SchemaPairCodec):
+            return
+        schemas = get_context(self.app).schemas
+        for topic, side in zip(codec.topics, pairs.sides(), strict=True):
+            for origin, payloads in _select_schema_encoded_values(topic, side.values):
+                source = describe_schema_source(self.app, origin.topics, "value", origin.value_type)
+                for request in schemas.find_unknown_schemas(source, payloads):
+                    try:
+                        await asyncio.to_thread(schemas.fetch_schema, request)
+                    except Unreachable as error:
+                        await self._abort_for_registry(error)
 
 
 def declare_join(app: AppT, left: Any, right: Any, arguments: JoinArguments) -> Pairs:

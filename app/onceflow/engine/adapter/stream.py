@@ -441,6 +441,8 @@ class Stream(UnsupportedJoinsMixin[V_co]):
             raise ConfigError(message)
         async for columns in self.parts(channel.columns):
             if columns.offsets:  # records of a join may have found no match
+                if channel.join_tables:
+                    await cast("Any", channel).fetch_buffered_schemas(columns)
                 yield columns
 
     async def parts[T](

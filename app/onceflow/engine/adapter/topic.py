@@ -10,7 +10,7 @@ from functools import partial
 from itertools import repeat
 from threading import get_ident
 from types import NoneType
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple, NoReturn, cast
 
 from faust.types import AppT, ChannelT, EventT, FutureMessage, RecordMetadata
 from mode.utils.times import want_seconds
@@ -512,13 +512,17 @@ class Topic(SubscribedTopic[K, V]):
         except Unreachable as error:
             if current_record() is None:
                 raise
-            runtime = get_runtime(self.app)
-            runtime.context.transient_errors.record(error)
-            await asyncio.sleep(RETRY_S)
-            # If the agent catches the error and continues, its epoch must not be committed.
-            inbox = runtime.inbox
-            inbox.post(ev.SendFailed(inbox.machine.commit_epoch, ev.SendFailureKind.ABORTABLE))
-            raise TransactionAborted(str(error)) from error
+            await self._abort_for_registry(error)
+
+    async def _abort_for_registry(self, error: Unreachable) -> NoReturn:
+        """Abort the transaction, so that the current record is retried without having failed."""
+        runtime = get_runtime(self.app)
+        runtime.context.transient_errors.record(error)
+        await asyncio.sleep(RETRY_S)
+        # If the agent catches the error and continues, its epoch must not be committed.
+        inbox = runtime.inbox
+        inbox.post(ev.SendFailed(inbox.machine.commit_epoch, ev.SendFailureKind.ABORTABLE))
+        raise TransactionAborted(str(error)) from error
 
     async def _check_copied_schemas(self, schemas: TopicSchemaSerdes, key: Any, value: Any) -> None:
         """Check that the current record's key or value keeps its schema if it is sent as bytes."""

@@ -6,6 +6,7 @@ import json
 from contextlib import closing
 from dataclasses import dataclass
 
+import pyarrow as pa
 import pytest
 from confluent_kafka.schema_registry import SchemaRegistryClient
 from confluent_kafka.schema_registry.avro import AvroDeserializer
@@ -264,6 +265,26 @@ async def test_joins_and_followed_tables_read_each_topic_with_its_own_schema(lin
         await process(driver, refunds)
         await process(driver, orders)
         assert driver.table(latest.name) == {"ann": AS_ORDER}
+    assert pairs == [(AS_ORDER, AS_REFUND)]
+
+
+async def test_a_direct_join_fetches_the_schemas_of_buffered_records(linked, tmp_path):
+    pairs, log = [], None
+    columns = pa.schema({"cents": pa.int64(), "tax": pa.int64()})
+    for topic in ("orders", "refunds"):
+        app = create_app(linked)
+        join = app.join(declare(app, "orders"), declare(app, "refunds"), within=(-60, 60), grace=60)
+
+        @app.agent(join.at_once(), name="match")
+        async def match(stream):
+            async for batch in stream.batches():
+                sides = [each.to_arrow(columns).select(columns.names) for each in batch.sides()]
+                pairs.extend(zip(*(each.to_pylist() for each in sides), strict=True))
+
+        driver = TopologyDriver(app, tmp_path / topic)
+        log = driver._log = log or driver._log
+        async with driver:
+            await process(driver, topic)
     assert pairs == [(AS_ORDER, AS_REFUND)]
 
 
