@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator
+from collections.abc import Generator, Iterable
 from contextlib import closing, contextmanager
 from typing import Any
 
@@ -10,6 +10,8 @@ from onceflow.engine.intake.schema_prefetch import describe_schema_source
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.serde.sink_row_codec import format_nested_bytes
 from onceflow.engine.tables.row_decoders import decode_for_display
+from onceflow.engine.topology.agent_inspection import get_topic_names
+from onceflow.engine.clients.topic_creation import REPARTITION_SUFFIX
 from onceflow.operate.target_app import CommandTarget
 from onceflow.schemas.registered_schema import get_schema_prefix
 from onceflow.schemas.schema_cache import SCHEMA_READ_ERRORS
@@ -60,9 +62,9 @@ def open_topic_schemas(target: CommandTarget, topic: str) -> Generator[TopicSche
 
 
 def decode_key_and_value(
-    app: Any, topic: str, key: bytes | None, value: bytes | None
+    app: Any, topic: str, key: bytes | None, value: bytes | None, agents: Iterable[str] = ()
 ) -> dict[str, Any]:
-    """Decode the key and value of a record of ``topic`` with their Schema Registry schemas.
+    """Decode the key and value of a record that ``agents`` have read from ``topic``.
 
     Return a dict with ``key_decoded`` and ``value_decoded``. An item is omitted if no registered
     schema can decode it.
@@ -70,6 +72,13 @@ def decode_key_and_value(
     runtime = get_runtime(app)
     if runtime.context.settings.schema_registry is None:
         return {}
+    for agent in filter(None, map(app.agents.get, agents)):
+        inputs = get_topic_names(agent.channel)
+        # The stream's group_by() or through() declares this edge only when the agent runs.
+        if topic not in inputs:
+            runtime.graph.add_forwarding_edges([topic], inputs)
+            if topic.endswith(REPARTITION_SUFFIX):
+                runtime.context.topology.repartition_topics.add(topic)
     schemas = TopicSchemas(app, topic)
     with closing(runtime.context.schemas):
         found = {

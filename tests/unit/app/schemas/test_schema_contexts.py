@@ -213,6 +213,13 @@ async def test_each_topic_and_its_keys_have_their_own_schema_for_an_id(linked, t
     assert decode_key_and_value(app, "orders", None, VALUE) == {"value_decoded": AS_ORDER}
 
 
+def test_a_dead_letter_behind_group_by_is_shown_with_the_schema_of_the_input(linked):
+    app = create_app(linked)
+    collect(app, declare(app, "orders"))
+    shown = decode_key_and_value(app, "orders-tax-repartition", b"7", VALUE, ["collect"])
+    assert shown == {"value_decoded": AS_ORDER}
+
+
 def by_tax(app, topic):
     return app.group_by(topic, lambda order: str(order["tax"]), name="tax")
 
