@@ -268,7 +268,9 @@ def show(
     document = describe_dead_letter(dead_letter, dlq.read_receipts().get(dead_letter_id), dlq.topic)
     topic = dead_letter.origin.topic if dead_letter.origin else dlq.topic
     try:
-        document |= decode_key_and_value(application, topic, dead_letter.key, dead_letter.value, dead_letter.failed_readers)
+        document |= decode_key_and_value(
+            application, topic, dead_letter.key, dead_letter.value, dead_letter.failed_readers
+        )
     except OnceflowError as error:
         print_message(str(error))
     print_result(document, output, print_document)

@@ -6,12 +6,12 @@ from collections.abc import Generator, Iterable
 from contextlib import closing, contextmanager
 from typing import Any
 
+from onceflow.engine.clients.topic_creation import REPARTITION_SUFFIX
 from onceflow.engine.intake.schema_prefetch import describe_schema_source
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.serde.sink_row_codec import format_nested_bytes
 from onceflow.engine.tables.row_decoders import decode_for_display
 from onceflow.engine.topology.agent_inspection import get_topic_names
-from onceflow.engine.clients.topic_creation import REPARTITION_SUFFIX
 from onceflow.operate.target_app import CommandTarget
 from onceflow.schemas.registered_schema import get_schema_prefix
 from onceflow.schemas.schema_cache import SCHEMA_READ_ERRORS
