@@ -5,7 +5,10 @@ from __future__ import annotations
 import re
 import unicodedata
 from collections.abc import Collection, Iterable, Iterator, Mapping
+from datetime import date
+from numbers import Number
 from typing import Any, Final, NamedTuple, cast
+from uuid import UUID
 
 from onceflow.serialization.models.type_inspection import get_field_values
 from onceflow.serialization.tables.key_equality import encode_canonical_key
@@ -42,9 +45,20 @@ class KeyComparison:
             for key in source:
                 self._by_loose_form.setdefault(_loosen(key), set()).add(key)
 
+    def add_decoded(self, key: Any) -> None:
+        """Note an imported key that agents may build from any source, or from several."""
+        if not self._by_loose_form:
+            return
+        # An agent gets the same number from any of its spellings.
+        self.add(spell_key(key), has_form=not isinstance(key, Number | UUID | date))
+        if not isinstance(key, str):
+            parts = cast("Any", key) if isinstance(key, tuple) else _get_members(key).values()
+            for part in parts:
+                self.add_decoded(part)
+
     def add(self, key: bytes, *, has_form: bool = True) -> None:
-        """Note an imported key. A number has no form if agents convert the sources to it."""
-        for known in self._by_loose_form.get(_loosen(key), ()) if self._by_loose_form else ():
+        """Note an imported key. Unless it ``has_form``, all its spellings match."""
+        for known in self._by_loose_form.get(_loosen(key), ()):
             if known == key or not has_form:
                 self._matched.add(known)
             else:
@@ -83,10 +97,13 @@ def spell_key(key: Any) -> bytes:
         return repr(key).encode()
 
 
+def _get_members(value: Any) -> Mapping[Any, Any]:
+    return cast("Any", value) if isinstance(value, Mapping) else get_field_values(value) or {}
+
+
 def iter_fields(value: Any, path: tuple[object, ...]) -> Iterator[tuple[object, bytes]]:
     """Yield the path and the spelling of each part of a value that may be a key."""
-    members = cast("Any", value) if isinstance(value, Mapping) else get_field_values(value)
-    if members is not None:
+    if members := _get_members(value):
         for name, member in members.items() if len(path) <= _FIELD_DEPTH_MAX else ():
             yield from iter_fields(member, (*path, name))
     elif value is not None and not isinstance(value, list | set | bool):

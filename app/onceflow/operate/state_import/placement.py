@@ -12,10 +12,7 @@ import inspect
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from datetime import date
-from numbers import Number
 from typing import Any, Final, NamedTuple, cast
-from uuid import UUID
 
 from onceflow.decisions.dataflow import AGENT, CALLBACK, Access, find_transitive_closure
 from onceflow.engine.adapter.joins import find_declared_topic
@@ -222,13 +219,12 @@ class InputPlacement:
     def place(self, key: Any) -> int:
         """Return the partition of a table key."""
         raw = self._encode(key)
-        if isinstance(key, Number | UUID | date):
-            compared = spell_key(key) if self._uses_fields else raw
-            self._with_records.add(compared, has_form=not self._uses_fields)
+        if self._uses_fields:
+            self._with_records.add_decoded(key)
         else:
-            spelled = spell_key(key)
-            self._with_records.add(spelled if self._uses_fields else raw)
-            self._with_entries.add(spelled)
+            self._with_records.add(raw)
+        if isinstance(key, str | bytes):
+            self._with_entries.add_decoded(key)
         return self._hash(raw, self._count)
 
     @property

@@ -212,6 +212,8 @@ class ScalarParser:
         if isinstance(cell, date):
             return cell if isinstance(cell, datetime) else datetime.combine(cell, time())
         text, pattern = str(cell).strip(), self._form.date_format
+        if not text:
+            reject(cell, "is empty, which the type does not allow")
         for each in (pattern, f"{pattern} %H:%M:%S", f"{pattern} %H:%M") if pattern else ():
             try:
                 return datetime.strptime(text, each)  # noqa: DTZ007 - as the file has it

@@ -16,7 +16,7 @@ def compare(known, imported, *fields):
         {*map(spell_key, known)}, [{*map(spell_key, each)} for each in fields]
     )
     for key in imported:
-        comparison.add(spell_key(key))
+        comparison.add_decoded(key)
     return comparison.find_closest()
 
 
@@ -53,3 +53,9 @@ def test_the_field_that_shares_most_keys_decides():
     assert not compare([], accounts, amounts, accounts).respelled
     assert compare([], ["7", "8"], amounts, accounts).respelled
     assert compare(accounts, ["7", "8"], [7, 8]).respelled
+
+
+def test_a_key_that_agents_build_matches_the_fields_of_its_parts():
+    assert compare(["shop"], [("eu", "007")], ["eu"], ["007"]).matched
+    assert compare(["shop"], [("eu", "7"), ("eu", "8")], ["eu"], ["007", "008"]).respelled
+    assert compare(["007"], [7])[1:] == ({b"007"}, {})

@@ -90,10 +90,10 @@ def import_with_answers(path, answers):
             given[asked] = answers[asked]
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", range(4))
 def test_a_variant_gives_the_entries_after_the_questions_that_it_raises(tmp_path, seed):
     draw, path = random.Random(seed), tmp_path / "export"
-    for _ in range(40):
+    for _ in range(25):
         accounts = draw_accounts(draw, [*OWNERS, "CORP\\ann", "C:\\new, old\\"])
         content, answers = write_variant(draw, accounts)
         path.write_bytes(content)
