@@ -10,7 +10,11 @@ from typing import Any, NamedTuple, cast
 from onceflow.columns.time_reading import parse_unambiguous_text
 from onceflow.columns.timestamp_parsing import UnknownZone, Zone, parse_timestamp_ms
 from onceflow.errors import ConfigError
-from onceflow.serialization.json_parsing import encode_plain_json, read_json
+from onceflow.serialization.json_parsing import (
+    FloatWithSourceDigits,
+    encode_plain_json,
+    read_json_keeping_digits,
+)
 from onceflow.text_sanitizing import encode_utf8
 
 INVALID_BYTE_MARK = "\udcff"
@@ -56,7 +60,7 @@ class KeyTimeExtractor:
         if not self.has_fields:
             return None, None
         try:
-            value = read_json(line.text)
+            value = read_json_keeping_digits(line.text)
         except ValueError as error:
             raise build_line_error(line, f"is not valid JSON: {error}") from error
         if not isinstance(value, dict):
@@ -147,6 +151,8 @@ def encode_line_key(encode: Callable[[Any], Any], key: Any) -> bytes | None:
     if key is None:
         return None
     written = encode(key)
+    if isinstance(key, FloatWithSourceDigits) and written in {key, repr(key), repr(key).encode()}:
+        return key.digits.encode()
     if isinstance(written, bytes):
         return written
     return written.encode() if isinstance(written, str) else encode_plain_json(key)

@@ -172,3 +172,15 @@ async def test_values_of_a_topic_with_a_schema_are_written_with_it():
     }
     with pytest.raises(ConfigError, match=r"Line 2 does not match the schema of orders"):
         await lines.encode_line(InputLine(2, '{"id": "one", "customer": "ann"}'))
+
+
+@pytest.mark.parametrize("topic", [{}, {"key_type": None, "key_serializer": "json"}])
+@pytest.mark.parametrize("digits", ["1.50", "1e3", "12345678901234567.89", "1.5", "17"])
+async def test_a_number_becomes_a_key_as_it_is_written(topic, digits):
+    line = InputLine(1, f'{{"price": {digits}}}')
+    assert (await writer(key="price", **topic).encode_line(line)).key == digits.encode()
+
+
+def test_a_time_may_have_trailing_zeros():
+    line = InputLine(1, '{"at": 1700000000.50}')
+    assert KeyTimeExtractor(None, "at").extract(line) == (None, 1700000000.5)
