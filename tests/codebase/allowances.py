@@ -24,6 +24,7 @@ TOP_LEVEL = {
 
 BANNED_CALLS: dict[str, str] = {
     "onceflow.engine.execution.async_io_results: pickle.loads": "it reads what the same process has written",
+    "onceflow.engine.topology.agent_inspection: eval": "state import needs the key function that an agent's own source passes to group_by()",
     "onceflow.serialization.topics.record_shapes: exec": "it generates codecs from class declarations, as dataclasses does",
 }
 """Calls that are banned elsewhere, as ``module: call``."""
