@@ -50,6 +50,7 @@ from onceflow.serialization.tables.value_snapshots import (
     Mutability,
     is_flat_and_unchanged,
     is_unchanged,
+    retake_general_snapshot,
     take_general_snapshot,
     take_snapshot,
 )
@@ -198,7 +199,7 @@ class HeldValues(dict[tuple["ValueTracker", object], HeldValue]):
                 try:  # `take_snapshot`, without its call
                     now = dumps(value.__dict__ if held.has_attributes else value, MARSHAL_VERSION)
                 except ValueError:
-                    now = take_general_snapshot(value)
+                    now = retake_general_snapshot(held.snapshot, value)
                 if now != held.snapshot and not held.tracker.settle(
                     record, held, is_final=is_final
                 ):
@@ -319,7 +320,7 @@ class ValueTracker:
                     old.value.__dict__ if old.has_attributes else old.value, MARSHAL_VERSION
                 )
             except ValueError:
-                now = take_general_snapshot(old.value)
+                now = retake_general_snapshot(old.snapshot, old.value)
             if now != old.snapshot:
                 self._check_late_change(old)
         is_referred_to = kept and sys.getrefcount(kept[0].value) > _OWN_REFERENCES
@@ -545,7 +546,7 @@ class ValueTracker:
                 try:  # `take_snapshot`, without its call
                     now = dumps(value.__dict__ if held.has_attributes else value, MARSHAL_VERSION)
                 except ValueError:
-                    now = take_general_snapshot(value)
+                    now = retake_general_snapshot(held.snapshot, value)
                 del value
                 if now != held.snapshot:
                     self._check_late_change(held)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import marshal
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
@@ -16,6 +16,7 @@ from enum import Enum, auto
 from functools import cached_property
 from inspect import getattr_static
 from itertools import chain
+from operator import is_
 from types import MemberDescriptorType, ModuleType
 from typing import Any, Final
 from uuid import UUID
@@ -26,6 +27,7 @@ from onceflow.serialization.tables.object_attribute_access import (
     declares_fields,
     get_instance_state_accessor,
 )
+from onceflow.serialization.tables.scalar_serialization import get_zone_name
 from onceflow.serialization.tables.unread_value import UnreadValue
 
 SCALARS: Final[frozenset[Any]] = frozenset({int, float, bool, str, bytes, type(None)})
@@ -34,6 +36,14 @@ MARSHAL_VERSION: Final = 2
 """The last version without back references, in which equal values have equal bytes."""
 
 _IMMUTABLE: Final = SCALARS | {Decimal, UUID, date, datetime, time, timedelta, frozenset}
+_PLAIN: Final = frozenset({int, str, bytes, type(None), UUID, date, timedelta})
+"""The classes whose instances are equal only if they are stored alike."""
+_FORMS: Final[Mapping[type, Callable[[Any], object]]] = {
+    float: float.hex,
+    Decimal: str,
+    **dict.fromkeys((datetime, time), lambda at: (at, at.utcoffset(), at.fold, get_zone_name(at))),
+}
+"""What tells equal values of one class apart, such as ``1.0`` and ``1.00``."""
 _CONTAINERS: Final = (dict, list, tuple, set, deque, bytearray)
 _EVALUATED: Final = "__evaluated_fields__"
 """The attribute in which a Faust model notes the fields that it has converted."""
@@ -100,24 +110,38 @@ def take_general_snapshot(value: Any) -> Any:
         return [value.__class__, RecursionError]  # No table can store it either.
 
 
+def retake_general_snapshot(snapshot: Any, value: Any) -> Any:
+    """Return an object that equals ``snapshot`` only if its value is unchanged.
+
+    Attributes are compared by identity, since equal ones may differ in type or form.
+    """
+    if snapshot.__class__ is not dict:
+        return take_general_snapshot(value)
+    attributes: dict[str, Any] = value.__dict__.copy()
+    attributes.pop(_EVALUATED, None)
+    return attributes if all(map(is_, attributes.values(), snapshot.values())) else None
+
+
 def is_flat_and_unchanged(snapshot: Any, value: Any) -> bool:
     """Return whether a value's `Mutability.ATTRIBUTES` are immutable, and as at ``snapshot``."""
     attributes: dict[str, Any] = value.__dict__.copy()
     attributes.pop(_EVALUATED, None)
+    if snapshot.__class__ is dict:  # `retake_general_snapshot`, without its call
+        return all(map(is_, attributes.values(), snapshot.values())) and attributes == snapshot
     if not _IMMUTABLE.issuperset(map(type, attributes.values())):
         return False
     try:  # `take_snapshot`, without its calls
         return marshal.dumps(value.__dict__, MARSHAL_VERSION) == snapshot
     except ValueError:
-        return attributes == snapshot
+        return False
 
 
 def is_unchanged(snapshot: Any, cls: type, value: Any) -> bool:
     """Return whether ``value`` has the state that an object of ``cls`` had at ``snapshot``."""
     if value.__class__ is not cls:
         return False
-    if take_snapshot(value) == snapshot:
-        return True
+    if (now := take_snapshot(value)) == snapshot:
+        return now.__class__ is not dict or all(_is_stored_alike(now[e], snapshot[e]) for e in now)
     if not issubclass(cls, Record):
         return False
     # Faust converts a field in place when it is first read.
@@ -130,10 +154,13 @@ def is_unchanged(snapshot: Any, cls: type, value: Any) -> bool:
 
 
 def _describe(value: Any) -> object:
-    """Return a copy of a value's state, made of lists and immutable objects."""
+    """Return a copy of a value's state, made of lists and immutable objects.
+
+    Equal values of other types or forms, such as 0 and False, have unequal copies.
+    """
     cls = value.__class__
     if MUTABILITY[cls] is Mutability.NOWHERE:
-        return value
+        return value if cls in _PLAIN else (cls, _FORMS[cls](value) if cls in _FORMS else value)
     if isinstance(value, set):
         return [cls, frozenset(value)]
     if isinstance(value, _CONTAINERS):
@@ -143,14 +170,30 @@ def _describe(value: Any) -> object:
         return [cls, marshal.dumps(value, MARSHAL_VERSION)]  # It is a buffer, such as an array.
     if declares_fields(cls) or cls.__hash__ in (None, object.__hash__):
         return [cls, *_describe_attributes(value)]
-    return value
+    return _describe(float(value)) if isinstance(value, float) else value  # It is stored as one.
+
+
+class _Immutables(list[Any]):
+    """A description whose members are described only if they are not the same objects."""
+
+    __slots__ = ()
+    __hash__ = None
+
+    def __eq__(self, other: object) -> bool:
+        if not isinstance(other, _Immutables) or len(self) != len(other):
+            return False
+        return all(map(is_, self, other)) or all(map(_is_stored_alike, self, other))
+
+
+def _is_stored_alike(one: object, other: object) -> bool:
+    return one is other or _describe(one) == _describe(other)
 
 
 def _describe_all(members: list[Any]) -> object:
     """Describe many objects, at the speed of C if they are immutable or of one class."""
     classes: set[Any] = {*map(type, members)}
     if classes <= _IMMUTABLE:
-        return members
+        return members if classes <= _PLAIN else _Immutables(members)
     cls = classes.pop()
     if not classes and MUTABILITY[cls] is Mutability.ATTRIBUTES and not issubclass(cls, Record):
         attributes: list[Any] = [*map(vars, members)]
@@ -158,7 +201,7 @@ def _describe_all(members: list[Any]) -> object:
         fields = get_instance_state_accessor(cls).fields
         if names == [*fields] * len(members):
             return cls, _describe_all([*chain.from_iterable(map(dict.values, attributes))])
-    return [each if each.__class__ in _IMMUTABLE else _describe(each) for each in members]
+    return [each if each.__class__ in _PLAIN else _describe(each) for each in members]
 
 
 def _describe_attributes(value: Any) -> Iterator[tuple[str, object]]:

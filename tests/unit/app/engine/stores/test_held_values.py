@@ -6,8 +6,11 @@ import operator
 import re
 import weakref
 from collections import defaultdict
+from datetime import UTC, datetime
 from decimal import Decimal
 from functools import cached_property
+from typing import Any
+from zoneinfo import ZoneInfo
 
 import faust
 import msgspec
@@ -432,3 +435,38 @@ async def test_each_record_of_a_list_can_change_its_own_window(app, tmp_path):
 async def test_a_session_is_closed_with_its_last_change(app, tmp_path):
     body = "t[k].value().append(x)\nif x == 500:\n    t[k].close()"
     assert await close_windows(app, tmp_path, SHAPES["session"], body) == {0: [30, 500], 70: [20]}
+
+
+class RecordBox(faust.Record):
+    item: Any
+    other: Any
+
+
+@dataclasses.dataclass
+class DataBox:
+    item: Any
+    other: Any
+
+
+UTC_NOON = datetime.fromtimestamp(NOON, UTC)
+EQUAL_VALUES = [
+    (0, False),
+    (1, 1.0),
+    (0.0, -0.0),
+    (1, Decimal(1)),
+    (Decimal("1.0"), Decimal("1.00")),
+    (UTC_NOON, UTC_NOON.astimezone(ZoneInfo("Europe/Berlin"))),
+    (UTC_NOON, UTC_NOON.astimezone(ZoneInfo("Europe/London"))),
+]
+
+
+@pytest.mark.parametrize("other", [1, Decimal(1), [Decimal(1)]], ids=repr)
+@pytest.mark.parametrize("cls", [RecordBox, DataBox, dict])
+async def test_a_change_to_an_equal_value_of_another_form_is_stored(app, tmp_path, cls, other):
+    body = "if k not in t:\n    t[k] = cls(item=pairs[x][0], other=other)\nelse:\n    "
+    body += "t[k]['item'] = pairs[x][1]" if cls is dict else "t[k].item = pairs[x][1]"
+    names = {"cls": cls, "pairs": EQUAL_VALUES, "other": other}
+    declare(app, body, app.Table("t", value_type=cls), names=names)
+    found = await run(app, tmp_path, [(str(n), n, 0) for n in range(len(EQUAL_VALUES))] * 2)
+    items = [each["item"] if cls is dict else each.item for _, each in sorted(found.items())]
+    assert repr(items) == repr([after for _, after in EQUAL_VALUES])
