@@ -21,6 +21,7 @@ import os
 import secrets
 import signal
 import socket
+import sys
 import threading
 import time
 from collections.abc import Callable, Generator, Iterable
@@ -143,6 +144,22 @@ class Environment:
     def wait_for_any(self, futures: Iterable[Future[Any]], timeout_s: float) -> None:
         """Block until one of the futures is done, or the timeout has passed."""
         concurrent.futures.wait(futures, timeout_s, concurrent.futures.FIRST_COMPLETED)
+
+    def watch_imports(self) -> Callable[[], bool]:
+        """Return a function that reports whether any module was imported since its last call.
+
+        Libraries import their parts on first use, which can take a minute on a busy machine. A
+        timeout for an outside system restarts then, so that it does not blame that system.
+        """
+        most = len(sys.modules)
+
+        def has_imported() -> bool:
+            nonlocal most
+            before = most
+            most = max(most, len(sys.modules))  # Repeated failures are no progress.
+            return most > before
+
+        return has_imported
 
     def kafka_client[Client](
         self, kind: Callable[[dict[str, Any]], Client], settings: dict[str, Any]

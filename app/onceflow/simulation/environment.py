@@ -92,6 +92,9 @@ class SimulatedEnvironment(Environment):
     def grow_default_executor(self, loop: Any, threads: int) -> None:
         loop.default_pool.threads_max += threads
 
+    def watch_imports(self) -> Callable[[], bool]:
+        return lambda: False  # Imports take no virtual time, and differ between runs of a seed.
+
     def event(self) -> SimulatedEvent:
         return self._scheduler.create_event()
 

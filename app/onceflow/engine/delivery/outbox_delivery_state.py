@@ -71,8 +71,12 @@ class OutboxState:
         much longer than that read.
         """
         async with self._thread_lock:
+            has_imported = env.watch_imports()
             return await self.thread.run(
-                operation, *arguments, timeout_s=timeout_s, has_advanced=self._record_steps
+                operation,
+                *arguments,
+                timeout_s=timeout_s,
+                has_advanced=lambda: self._record_steps() | has_imported(),
             )
 
     def _record_steps(self) -> bool:

@@ -284,7 +284,12 @@ class TwoPhaseSinkCaller:
                 ``timeout_s``. The worker must exit.
         """
         async with self._lock:
-            return await self._thread.run(operation, *arguments, timeout_s=timeout_s * STUCK_FACTOR)
+            return await self._thread.run(
+                operation,
+                *arguments,
+                timeout_s=timeout_s * STUCK_FACTOR,
+                has_advanced=env.watch_imports(),
+            )
 
     async def call_with_retries[T](
         self, name: str, operation: Callable[..., T], *arguments: object

@@ -37,10 +37,12 @@ from onceflow.engine.runtime.topology_description import (
     describe_topology,
 )
 from onceflow.engine.upgrade.table_rebuild_checks import InputBeforeRescaleError
+from onceflow.environment import env
 from onceflow.errors import OnceflowError, Unreachable
 from onceflow.ids import Partition
 from onceflow.kafka import cluster_inspection
 from onceflow.kafka.admin import KafkaAdmin, describe_group
+from onceflow.kafka.blocking_call_thread import BlockingCallThread, CallTimedOut
 from onceflow.kafka.broker_features import BrokerFeature
 from onceflow.kafka.changelog_reader import read_to_end
 from onceflow.kafka.cluster_inspection import ClusterInspectionResult, TopicInspectionResult
@@ -260,9 +262,8 @@ async def _check_sink_opens(
             "only workers open a file sink, because opening it starts rolling its files", ""
         )
     try:
-        async with asyncio.timeout(timeout_s):
-            await asyncio.to_thread(sink.open, scope)
-    except TimeoutError:
+        await _open_sink(sink, scope, timeout_s)
+    except CallTimedOut, TimeoutError:
         return report.failure(
             f"no response within {timeout_s:g} s", "Check that the sink's target is available."
         )
@@ -282,6 +283,14 @@ async def _check_sink_opens(
     await asyncio.to_thread(sink.close)
     found = await check_outbox_history(runtime, sink, has_target=True) if runtime else None
     return found or finding
+
+
+async def _open_sink(sink: Any, scope: Scope, timeout_s: float) -> None:
+    thread = BlockingCallThread(f"onceflow-{sink.name}")
+    try:
+        await thread.run(sink.open, scope, timeout_s=timeout_s, has_advanced=env.watch_imports())
+    finally:
+        thread.stop()
 
 
 def _check_table_creation(

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from onceflow.environment import env
 from onceflow.errors import OnceflowError, ParticipantUnavailable
@@ -19,6 +19,9 @@ from onceflow.public_names import get_public_name
 
 if TYPE_CHECKING:
     from pyiceberg.catalog import Catalog
+
+_STEP_S: Final = 1.0
+"""How often a wait checks whether pyiceberg is still importing, as for SQLAlchemy or boto3."""
 
 
 class CallFailedError(ParticipantUnavailable):
@@ -101,7 +104,12 @@ class CatalogConnection:
             finally:
                 self._release(client)
 
-        env.start_thread(run, f"onceflow-{self._name}-call").join(timeout_s)
+        has_imported = env.watch_imports()
+        thread = env.start_thread(run, f"onceflow-{self._name}-call")
+        left_s = timeout_s
+        while left_s > 0 and thread.is_alive():
+            thread.join(min(left_s, _STEP_S))
+            left_s = timeout_s if has_imported() else left_s - _STEP_S
         if outcome.done():
             error = outcome.exception()
         else:
