@@ -793,6 +793,13 @@ The limit grows by `VALUES_PER_BYTE_MAX` per encoded byte. Without a limit, a fe
 declare billions of items. Decoding takes a millisecond per thousand items.
 """
 
+TABLE_VALUE_DEPTH = 100
+"""The levels of nesting that a table value can always have.
+
+The codecs take up to four of Python's 1,000 stack frames per level, and the rest is left to their
+callers. A deeper value is rejected only if the stack runs out, because counting costs time.
+"""
+
 AVRO_DEFAULTS_MAX = 10_000
 """Maximum number of values that the defaults of one Avro record may expand to.
 

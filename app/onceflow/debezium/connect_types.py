@@ -255,7 +255,7 @@ def _to_datetime(unit_ns: int, value: int | datetime) -> datetime | str:
     return f"{found.isoformat(timespec='microseconds')}{nanos:03}" if nanos else found
 
 
-def _convert_recovered(convert: Converter, forms: ValueForms, sent_ns: int) -> object:
+def _convert_recovered(convert: Converter, forms: ValueForms, sent_ns: int) -> Any:
     if sent_ns in _INFINITE_TIMESTAMPS:
         return convert(sent_ns)
     real_ns = recover_timestamp_ns(sent_ns, forms.connector)

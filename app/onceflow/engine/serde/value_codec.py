@@ -28,6 +28,10 @@ from onceflow.serialization.stored_value import (
     strip_write_time,
 )
 from onceflow.serialization.tables.changed_parts import find_changed_part, has_unlisted_part
+from onceflow.serialization.tables.encoding_errors import (
+    DictKeyCollisionError,
+    explain_encoding_error,
+)
 from onceflow.serialization.tables.key_equality import encode_canonical_key
 from onceflow.serialization.tables.object_attribute_access import list_faust_attribute_names
 from onceflow.serialization.tables.structured_value_codec import TypedValueCodec, create_typed_codec
@@ -150,23 +154,26 @@ class ValueCodec:
         cls = value.__class__
         if cls is int and self._has_plain_integers:
             return b"%d" % value, None
-        if cls is UnreadValue:
-            return self._encode_unread(value, replaced, seen)
-        keeper = self.unknown_fields
-        if (
-            replaced is not None
-            and (replaced is not seen or keeper.has_found_any)
-            and self.has_fields_to_inherit(replaced)
-        ):
-            return self._encode_replacement(value, replaced)
-        if keeper.by_id:
-            return keeper.encode(self._encode_any, value)
         templates = self._templates
-        if (cls is self.value_type and self._encode_flat and (row := self._encode_flat(value))) or (
-            cls in templates.accessors and (row := templates.encode(value))
-        ):
-            return row, None
-        encoded = self._encode_any(value)
+        try:
+            if cls is UnreadValue:
+                return self._encode_unread(value, replaced, seen)
+            keeper = self.unknown_fields
+            if (
+                replaced is not None
+                and (replaced is not seen or keeper.has_found_any)
+                and self.has_fields_to_inherit(replaced)
+            ):
+                return self._encode_replacement(value, replaced)
+            if keeper.by_id:
+                return keeper.encode(self._encode_any, value)
+            if (
+                cls is self.value_type and self._encode_flat and (row := self._encode_flat(value))
+            ) or (cls in templates.accessors and (row := templates.encode(value))):
+                return row, None
+            encoded = self._encode_any(value)
+        except (RecursionError, DictKeyCollisionError) as error:
+            raise explain_encoding_error(self._table.name, error) from None
         if templates.values_to_skip > 0:
             templates.values_to_skip -= 1
         elif self._has_shortcuts:
@@ -225,7 +232,10 @@ class ValueCodec:
         """Encode a value with the `declared` codec, or else as in a table without a type."""
         declared = self.declared
         encode = self._encode_untyped if declared is None else declared.encode_with_copy
-        return self.unknown_fields.encode(encode, value)
+        try:
+            return self.unknown_fields.encode(encode, value)
+        except (RecursionError, DictKeyCollisionError) as error:
+            raise explain_encoding_error(self._table.name, error) from None
 
     def decode_json(self, row: bytes) -> Any:
         """Decode a value with the `declared` codec, or else as in a table without a type."""

@@ -14,6 +14,7 @@ from onceflow.columns.timestamp_parsing import parse_timestamp_ms
 from onceflow.engine.context.worker_context import wall_ms
 from onceflow.engine.stores.table_base import StoredTable
 from onceflow.errors import ConfigError
+from onceflow.limits import TABLE_VALUE_DEPTH
 from onceflow.operate.state_import.cells import Row, find_column, normalize_name
 from onceflow.operate.state_import.scalar_parsing import CellFormat, reject
 from onceflow.operate.state_import.typed_values import ValueBuilder, is_mapping, list_fields
@@ -23,6 +24,7 @@ from onceflow.serialization.libraries.type_annotations import (
     get_union_alternatives,
 )
 from onceflow.serialization.stored_value import encode_write_time
+from onceflow.serialization.tables.encoding_errors import ValueTooDeepError
 
 
 @dataclass(frozen=True, slots=True)
@@ -140,8 +142,7 @@ class EntryBuilder:
         if self._columns.time is not None:
             used.append(_require_column(row, self._columns.time))
             stamp = self._encode_time(used[-1], row[used[-1]])
-        value = self._codec.encode_value(self._build_value(row, used))
-        self._codec.decode_value(value)  # A worker must never meet an entry that it cannot read.
+        value = self._encode_value(row, used)
         hint = b"" if key.__class__ in (str, int) else self._codec.key_type_hint(key)
         return key, self._codec.store_key(key), hint + value + stamp
 
@@ -164,6 +165,17 @@ class EntryBuilder:
                 reject(cell, "is a key that a spreadsheet has rounded; export the column as text")
             parts.append(part)
         return self._join_key(parts)
+
+    def _encode_value(self, row: Row, used: list[str]) -> bytes:
+        try:
+            value = self._codec.encode_value(self._build_value(row, used))
+            self._codec.decode_value(value)  # A worker must be able to read every entry.
+        except RecursionError, ValueTooDeepError:
+            raise ValueError(
+                f"the value is nested too deeply; keep it within {TABLE_VALUE_DEPTH} levels of "
+                "lists and objects, or write the deep part as a JSON string"
+            ) from None
+        return value
 
     def _build_value(self, row: Row, used: list[str]) -> Any:
         chosen, kind = self._columns.values, self._object_type

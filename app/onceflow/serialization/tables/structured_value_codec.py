@@ -127,10 +127,11 @@ class TypedValueCodec:
                 return row
         except VALIDATION_ERRORS:
             pass  # The first error names the cause.
-        cause = "it contains itself" if isinstance(error, RecursionError) else error
+        if isinstance(error, RecursionError):
+            raise error
         raise TypeError(
             f"Table {self._table}: a value of class {type(value).__qualname__} would not be read "
-            f"back as it is: {cause}. Nothing was written. Store that part as plain data, or "
+            f"back as it is: {error}. Nothing was written. Store that part as plain data, or "
             "declare its class as the type of its field. See 'onceflow docs table-values'."
         ) from error
 

@@ -70,6 +70,7 @@ from onceflow.serialization.stored_value import (
     strip_write_time,
 )
 from onceflow.serialization.tables.encoded_items import restore_set
+from onceflow.serialization.tables.encoding_errors import DictKeyCollisionError
 from onceflow.serialization.tables.json_type_patches import (
     TypeTaggedValue,
     apply_json_patch,
@@ -184,7 +185,7 @@ def encode_typed_value(
 
     Raises:
         TypeError: a part of the value has no JSON representation.
-        ValueError: two keys of a dict are the same in JSON.
+        DictKeyCollisionError: two keys of a dict are the same in JSON.
     """
     cls = value.__class__
     if cls is int:
@@ -522,7 +523,7 @@ def build_type_hint(value: Any) -> Any:
     datetimes has the hint ``["tuple", [2, "datetime"]]``.
 
     Raises:
-        ValueError: two keys of a mapping are the same in JSON, such as ``1`` and ``"1"``.
+        DictKeyCollisionError: two keys of a mapping have the same JSON, as 1 and "1" do.
     """
     value = to_builtin_scalar(value)
     cls = value.__class__
@@ -574,11 +575,7 @@ def _build_mapping_hint(value: dict[Any, Any]) -> Any:
     keys = None
     if {*map(type, value)} - {str}:
         if len({*map(format_json_key, value)}) < len(value):
-            message = (
-                f"two keys of {value!r:.200} are identical when encoded as JSON, so one entry "
-                "would be lost"
-            )
-            raise ValueError(message)
+            raise DictKeyCollisionError.from_keys(value)
         keys = _run_length_encode(
             _KEYS[type(key)][0] if type(key) in _KEYS else None for key in value
         )

@@ -292,3 +292,9 @@ def test_parquet_columns_that_are_not_read_keep_their_names(read):
 def test_an_excessive_cell_is_rejected_by_its_cause(read, cell, kind, cause):
     with pytest.raises(ValueError, match=cause):
         read(f"id;v\na;{cell}", kind, file={"dialect": "csv"})
+
+
+@pytest.mark.parametrize("levels", [400, 2_000])
+def test_a_value_that_is_nested_too_deeply_is_rejected_with_the_limit(read, levels):
+    with pytest.raises((ConfigError, ValueError), match=r"nested too deeply.* 100 levels"):
+        read('{"id": "a", "doc": ' + '{"a": ' * levels + "1" + "}" * levels + "}", dict)

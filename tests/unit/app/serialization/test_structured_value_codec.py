@@ -569,3 +569,40 @@ async def test_every_kind_of_table_keeps_its_values(tmp_path):
         await driver.finish()
     assert found == dict.fromkeys([*windows, *others, "timer"], value)
     assert followed == [Hundredfold(5), Hundredfold(5), Status.PAID]
+
+
+@dataclasses.dataclass
+class Tree:
+    children: list[Tree]
+
+
+class Link(faust.Record):
+    item: Any
+
+
+NESTINGS = {
+    "dict": (None, lambda inner: {"at": AUTUMN, "next": inner}, None, 1),
+    "tuple": (None, lambda inner: (inner,), Decimal(1), 1),
+    "dataclass": (Tree, lambda inner: Tree([inner]), Tree([]), 2),
+    "record": (Link, Link, AUTUMN, 1),
+}
+
+
+@pytest.mark.parametrize(("kind", "wrap", "value", "levels"), NESTINGS.values(), ids=NESTINGS)
+def test_deep_value_is_stored_or_rejected_with_the_limit(kind, wrap, value, levels):
+    codec = codec_of(kind)
+    for _ in range(100 // levels):
+        value = wrap(value)
+    assert codec.decode_value(codec.encode_value(value)) == value
+    for _ in range(400):
+        value = wrap(value)
+    for encode in (codec.encode_value, codec.encode_json):
+        with pytest.raises(TypeError, match=r"Table table: .* nested too deeply.* 100 levels"):
+            encode(value)
+
+
+@pytest.mark.parametrize("kind", [None, dict, Link])
+def test_colliding_dict_keys_are_named(kind):
+    items = {**dict.fromkeys(range(100, 200)), 7: 1, "7": 2}
+    with pytest.raises(ValueError, match=r"Table table: the keys 7 and '7' .* to one type"):
+        codec_of(kind).encode_value(Link(items) if kind is Link else {"seen": items})
