@@ -1,21 +1,32 @@
 """Decides from an agent's source whether a carried table can affect what it does in shadow mode.
 
 Shadow mode discards output and the writes to carried tables. A value that flows only into those is
-harmless. Any code that this module does not understand counts as a dependency.
+harmless, unless it also reaches a call that may change something that shadow mode keeps. Any code
+that this module does not understand counts as a dependency.
 """
 
 from __future__ import annotations
 
 import ast
+import builtins
 import inspect
 import textwrap
 from collections.abc import Collection, Iterator, Mapping
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
-from onceflow.engine.topology.agent_inspection import unwrap_table
-from onceflow.engine.topology.code_hints import find_reachable_objects
+from onceflow.engine.topology.agent_inspection import get_function_scope, unwrap_table
+from onceflow.engine.topology.code_hints import CodeSearch, find_names
 
 _PURE_FUNCTIONS: Final = frozenset({"abs", "float", "int", "len", "max", "min", "round", "str"})
+
+_CHANGING_BUILTINS: Final = frozenset({"delattr", "filter", "map", "next", "setattr"})
+"""The built-in callables that may change an argument, or call it."""
+
+_BRANCHES: Final = (
+    *(ast.IfExp, ast.BoolOp, ast.Compare, ast.Lambda),
+    *(ast.ListComp, ast.SetComp, ast.DictComp, ast.GeneratorExp),
+)
+"""The expressions in which one part decides whether, or how often, another is evaluated."""
 
 
 def may_depend_on(agent: Any, table: str, carried: Collection[str], *, is_sender: bool) -> bool:
@@ -23,12 +34,16 @@ def may_depend_on(agent: Any, table: str, carried: Collection[str], *, is_sender
 
     ``is_sender`` means that the agent's output feeds a computed table, and so is not discarded.
     """
-    try:
-        tree = ast.parse(textwrap.dedent(inspect.getsource(agent.fun)))
-        variables = inspect.getclosurevars(agent.fun)
-    except OSError, SyntaxError, TypeError, ValueError:
+    function = getattr(agent.fun, "__func__", agent.fun)
+    if not inspect.isfunction(function) or inspect.unwrap(function) is not function:
         return True
-    values = {**variables.globals, **variables.nonlocals}
+    try:
+        tree = ast.parse(textwrap.dedent(inspect.getsource(function)))
+    except OSError, SyntaxError, TypeError:
+        return True
+    scope = {**vars(builtins), **get_function_scope(function)}
+    own = function.__code__.co_varnames + function.__code__.co_cellvars
+    values = {name: scope[name] for name in _find_names(tree).difference(own) if name in scope}
     tables = agent.app.tables
     names = {
         name: each
@@ -36,15 +51,56 @@ def may_depend_on(agent: Any, table: str, carried: Collection[str], *, is_sender
         for each in carried
         if unwrap_table(value) is tables.get(each, tree)
     }
-    functions = [each for each in values.values() if inspect.isfunction(each)]
-    reached = (each for function in functions for each in find_reachable_objects(function, ()))
-    if table not in names.values() or any(unwrap_table(e) is tables[table] for e in reached):
+    reached = _map_reached_objects(agent, {n: e for n, e in values.items() if n not in names})
+    if table not in names.values() or any(
+        each is tables[table] for found in reached.values() for each in found
+    ):
         return True
-    local = {*inspect.unwrap(agent.fun).__code__.co_varnames} - _find_bound_names(tree)
+    local = {*function.__code__.co_varnames} - _find_bound_names(tree)
     local |= _rename_reused_variables(tree, local)
     entries = _find_entry_variables(tree, names).intersection(local)
-    flow = _NameFlow(names, local, entries, is_sender=is_sender)
+    makers = {n for n, e in values.items() if inspect.isclass(e) or e is vars(builtins).get(n)}
+    calls = _CallEffects(
+        _find_aliases(tree, reached.keys()), makers - _CHANGING_BUILTINS - reached.keys()
+    )
+    flow = _NameFlow(names, local, entries, calls, is_sender=is_sender)
     return table in map(names.get, flow.find_effective_names(tree))
+
+
+def _map_reached_objects(agent: Any, values: Mapping[str, Any]) -> dict[str, list[Any]]:
+    """Return the tables, topics and agents of each of an agent's variables that leads to any."""
+    attributes = find_names(agent.fun)
+    reached = dict[str, list[Any]]()
+    for name, value in values.items():
+        search = CodeSearch(value, map(unwrap_table, agent.app.tables.values()))
+        search.names |= attributes
+        if found := search.run():
+            reached[name] = found
+    return reached
+
+
+def _find_aliases(tree: ast.AST, names: Collection[str]) -> set[str]:
+    """Return ``names``, and the variables that are assigned from any of the result."""
+    assignments = list[tuple[set[str], set[str]]]()
+    for node in ast.walk(tree):
+        match node:
+            case ast.Assign(targets, value):
+                stored = set[str]().union(*map(_find_stored_names, targets))
+                assignments.append((stored, _find_names(value)))
+            case (
+                ast.AnnAssign(target, value=ast.expr() as value)
+                | ast.NamedExpr(target, value)
+                | ast.For(target, value)
+                | ast.comprehension(target, value)
+                | ast.withitem(value, ast.expr() as target)
+            ):
+                assignments.append((_find_stored_names(target), _find_names(value)))
+            case _:
+                pass
+    found = {*names}
+    while added := {e for stored, used in assignments if used & found for e in stored} - found:
+        found |= added
+    return found
 
 
 def _find_bound_names(tree: ast.AST) -> set[str | None]:
@@ -118,11 +174,46 @@ def _find_names(node: ast.AST) -> set[str]:
     return {each.id for each in ast.walk(node) if isinstance(each, ast.Name)}
 
 
+def _find_stored_names(node: ast.AST) -> set[str]:
+    names = (each for each in ast.walk(node) if isinstance(each, ast.Name))
+    return {each.id for each in names if isinstance(each.ctx, ast.Store)}
+
+
 def _get_root_name(node: ast.expr) -> str | None:
     """Return the variable of which an expression is an entry or a member, or which it is."""
     while isinstance(node, ast.Subscript | ast.Attribute):
         node = node.value
     return node.id if isinstance(node, ast.Name) else None
+
+
+def _get_source_name(node: ast.expr) -> str | None:
+    """Like `_get_root_name`, but also look through calls, whose result may be such an entry."""
+    while isinstance(node, ast.Subscript | ast.Attribute | ast.Call | ast.Starred):
+        node = node.func if isinstance(node, ast.Call) else node.value
+    return node.id if isinstance(node, ast.Name) else None
+
+
+class _CallEffects(NamedTuple):
+    """Judges the calls within a statement whose own result shadow mode discards.
+
+    Fields:
+        kept: The variables that may lead to a topic, or to a table that is not carried.
+        makers: The classes and built-in functions that change none of their arguments.
+    """
+
+    kept: Collection[str]
+    makers: Collection[str]
+
+    def changes_kept(self, node: ast.AST) -> bool:
+        """Return whether a node itself may change something that shadow mode keeps."""
+        match node:
+            case ast.Call(ast.Name(name)) if name in self.makers:
+                return False
+            case ast.Call(function, arguments, keywords):
+                operands = [function, *arguments, *[each.value for each in keywords]]
+                return any(_get_source_name(each) in self.kept for each in operands)
+            case _:
+                return isinstance(node, ast.NamedExpr)
 
 
 class _NameFlow:
@@ -133,12 +224,14 @@ class _NameFlow:
         carried: Collection[str],
         local: Collection[str],
         entries: Collection[str],
+        calls: _CallEffects,
         *,
         is_sender: bool,
     ) -> None:
         self._carried = carried
         self._local = local
         self._entries = entries
+        self._calls = calls
         self._is_sender = is_sender
         self._effective: set[str] = set()
         self._sources: dict[str, set[str]] = {}
@@ -155,6 +248,7 @@ class _NameFlow:
             case ast.stmt() if self._is_discarded(node):
                 for name in filter(None, map(self._find_changed_entry, ast.walk(node))):
                     self._sources.setdefault(name, set()).update(_find_names(node))
+                self._visit_discarded(node, set())
             case ast.Assign([ast.Name(name)], value) if name in self._local and self._is_pure(
                 value
             ):
@@ -164,6 +258,30 @@ class _NameFlow:
             case _:
                 for child in ast.iter_child_nodes(node):
                     self._visit(child)
+
+    def _visit_discarded(self, node: ast.AST, conditions: set[str]) -> None:
+        """Follow the values that reach the calls in a discarded statement, or decide on them."""
+        children = [*ast.iter_child_nodes(node)]
+        match node:
+            case ast.If(test):
+                conditions = conditions | _find_names(test)
+            case _ if isinstance(node, _BRANCHES):
+                conditions = conditions | _find_names(node)
+            case ast.Expr(ast.Await(ast.Call() as send)):
+                children = [*ast.iter_child_nodes(send)]
+            case ast.Call(function) if self._is_carried(function):
+                pass
+            case _ if self._calls.changes_kept(node):
+                self._effective |= conditions | _find_names(node)
+            case ast.Call(ast.Attribute(receiver)) if name := _get_source_name(receiver):
+                # The call may change a plain object, from which a computed table is written later.
+                used = set[str]().union(*map(_find_names, [*node.args, *node.keywords]))
+                if used:
+                    self._sources.setdefault(name, set()).update(conditions | used)
+            case _:
+                pass
+        for child in children:
+            self._visit_discarded(child, conditions)
 
     def _find_changed_entry(self, node: ast.AST) -> str | None:
         """Return the variable with a carried entry that a statement changes, if it does no more."""

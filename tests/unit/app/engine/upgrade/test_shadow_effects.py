@@ -1,5 +1,8 @@
 """A carried table matters only if its entries can reach something that shadow mode keeps."""
 
+import json
+from typing import NamedTuple
+
 import pytest
 
 import onceflow
@@ -93,6 +96,86 @@ async def keeps_a_variable_for_the_next_record(stream):
         total = carried[key]
 
 
+class Report(NamedTuple):
+    count: int
+    total: int
+
+
+def describe(key, total):
+    return f"{key}: {total}"
+
+
+def take(key):
+    return computed.pop(key)
+
+
+def get_price(key):
+    return carried[key]
+
+
+async def builds_values(stream):
+    async for key, cents in stream.items():
+        count = computed[key]
+        carried[key] = Report(count, carried[key].total + computed.pop(key.upper(), cents))
+        await out.send(key=key.lower(), value=describe(key, carried[key]))
+        yield json.dumps({"count": count, "total": carried[key]})
+
+
+async def pops_while_writing(stream):
+    async for key in stream:
+        carried[key] = computed.pop(carried[key])
+
+
+async def pops_while_sending(stream):
+    async for key in stream:
+        await out.send(value=computed.pop(carried[key]))
+
+
+async def pops_in_an_index(stream):
+    async for key in stream:
+        del carried[computed.pop(carried[key])]
+
+
+async def pops_in_a_branch(stream):
+    async for key in stream:
+        if carried[key]:
+            carried[key] = computed.pop(key)
+
+
+async def pops_in_a_conditional(stream):
+    async for key in stream:
+        carried.update({key: carried[key] or computed.pop(key)})
+
+
+async def pops_in_a_function(stream):
+    async for key in stream:
+        yield take(carried[key])
+
+
+async def pops_from_a_kept_entry(stream):
+    async for key in stream:
+        amounts = computed[key]
+        carried[key] = amounts.pop(carried[key])
+
+
+async def pops_from_a_list_that_is_stored(stream):
+    async for key, amounts in stream.items():
+        carried[key] = amounts.pop(carried[key])
+        computed[key] = amounts
+
+
+async def assigns_while_writing(stream):
+    async for key in stream:
+        carried[key] = (total := carried[key] + 1)
+        computed[key] = total
+
+
+async def also_reads_in_a_function(stream):
+    async for key in stream:
+        carried[key] += 1
+        computed[key] = get_price(key)
+
+
 @pytest.fixture
 def agents(monkeypatch):
     app = onceflow.App("shop", broker="onceflow://127.0.0.1:1")
@@ -102,13 +185,17 @@ def agents(monkeypatch):
     functions = [reports, multiplies, skips, writes_back, keeps_a_changed_entry]
     functions += [changes_either_entry, changes_a_kept_default, moves_an_entry]
     functions += [reuses_a_variable, may_replace_a_variable, keeps_a_variable_for_the_next_record]
+    functions += [builds_values, pops_while_writing, pops_while_sending, pops_in_an_index]
+    functions += [pops_in_a_branch, pops_in_a_conditional, pops_in_a_function]
+    functions += [pops_from_a_kept_entry, pops_from_a_list_that_is_stored]
+    functions += [assigns_while_writing, also_reads_in_a_function]
     return {e.__name__: app.agent(app.topic("in"), name=e.__name__)(e) for e in functions}
 
 
 @pytest.mark.parametrize(
     ("is_sender", "harmless"),
     [
-        (False, {"reports", "writes_back", "reuses_a_variable"}),
+        (False, {"reports", "builds_values", "writes_back", "reuses_a_variable"}),
         (True, {"writes_back", "reuses_a_variable"}),
     ],
 )
