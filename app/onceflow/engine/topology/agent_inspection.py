@@ -97,6 +97,7 @@ class ObjectsUsedByCode:
         returned_names: See `TableUsage.returned`.
         has_unknown_groups: Whether the repartition topic of any ``group_by`` call could not be
             determined.
+        may_skip_groups: Whether a ``group_by`` call is in a branch, which may not be taken.
         may_change_partitions: Whether the code calls ``group_by`` or ``through``.
         may_feed_others: Whether a ``group_by`` or ``through`` call may write to a topic that other
             agents read.
@@ -110,6 +111,7 @@ class ObjectsUsedByCode:
     grouping_arguments: list[Callable[[], Any]] = field(default_factory=list[Callable[[], Any]])
     returned_names: set[str] = field(default_factory=set[str])
     has_unknown_groups: bool = False
+    may_skip_groups: bool = False
     may_change_partitions: bool = False
     may_feed_others: bool = False
     deduplication: DeduplicateCall | None = None
@@ -275,12 +277,15 @@ def _collect_group_by_calls(
         found.has_unknown_groups = found.may_feed_others = True
         found.grouping_keys.append("")
         return
+    branches = (e for e in ast.walk(tree) if isinstance(e, ast.If | ast.IfExp | ast.Match))
+    conditional = {node for each in branches for node in ast.walk(each)}
     for node in ast.walk(tree):
         if (
             isinstance(node, ast.Call)
             and isinstance(node.func, ast.Attribute)
             and node.func.attr == "group_by"
         ):
+            found.may_skip_groups |= node in conditional
             _parse_group_by_call(node, known, found)
 
 

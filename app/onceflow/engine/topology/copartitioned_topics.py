@@ -12,6 +12,7 @@ from onceflow.engine.clients.topic_creation import get_topic_plans, outbox_topic
 from onceflow.engine.topology.agent_inspection import get_destinations, unwrap_table
 from onceflow.engine.topology.code_hints import find_names
 from onceflow.engine.topology.dataflow_graph import DataflowGraph
+from onceflow.engine.topology.table_reads import list_global_tables_written
 
 
 def list_group_by_peers(
@@ -46,17 +47,24 @@ def _iter_links(app: AppT, graph: DataflowGraph, tables: Sequence[Any]) -> Itera
     def list_changelogs(objects: Sequence[Any]) -> set[str]:
         return {changelogs[key] for key in changelogs.keys() & map(id, map(unwrap_table, objects))}
 
-    for table in local:
-        callback = getattr(table, "callback_references", None)
-        used = list_changelogs([table, *(callback.objects if callback else ())])
+    def list_global_changelogs(function: Any) -> set[str]:
+        written = list_global_tables_written(function, tables)
+        return {str(each.changelog_topic_name) for each in written}
+
+    for table in tables:
+        used = {str(table.changelog_topic_name)}
+        if callback := getattr(table, "callback_references", None):
+            used |= list_changelogs(callback.objects)
+            used |= list_global_changelogs(table.callback_function)
         yield used.union(table.alike, getattr(table, "materialized_topics", ()))
     agents: Mapping[str, Any] = app.agents
     for agent in agents.values():
         code, inputs = agent.referenced_objects, get_destinations(agent)
-        if code.has_unknown_groups or code.may_feed_others:
+        if code.has_unknown_groups or code.may_skip_groups or code.may_feed_others:
             continue
         # A lookup() reaches the partitions of other workers too.
         used = list_changelogs([] if "lookup" in find_names(agent.fun) else code.objects)
+        used |= list_global_changelogs(agent.fun)
         if code.may_change_partitions:
             inputs = graph.predict_group_by_topics(agent)
             used -= list_changelogs(agent.hidden_tables)

@@ -47,6 +47,7 @@ from onceflow.engine.topology.expected_edges import ExpectedEdges
 from onceflow.engine.topology.order_planning import OrderPlanner
 from onceflow.engine.topology.start_up import StartUp
 from onceflow.engine.topology.table_declaration import AggregateDeclaration, TableDeclaration
+from onceflow.engine.topology.table_reads import list_global_tables_written
 from onceflow.errors import ConfigError
 from onceflow.ids import LEADER_SUFFIX
 
@@ -244,7 +245,11 @@ class DataflowGraph:
             topics = set[str]().union(*map(get_direct_inputs, agents))
             if topics and not any(map(self.may_repartition, agents)):
                 found[name] = topics
-        return found
+        written = dict[str, set[str]]()  # The readers of a global table may have any count.
+        for agent in self._agents.values():
+            for table in list_global_tables_written(agent.fun, self._state.list_tables()):
+                written.setdefault(table.name, set()).update(get_destinations(agent))
+        return found | {name: written[name] for name in written.keys() & found.keys()}
 
     def depends_on_arrival_order(self, *, inspects_code: bool) -> bool:
         """Return whether results can change if some partitions are read far ahead of others."""

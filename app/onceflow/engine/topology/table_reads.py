@@ -54,6 +54,13 @@ def find_tables_written(function: Any, tables: Collection[Any]) -> frozenset[str
     return frozenset(each.name for each in tables if id(each) in search.used)
 
 
+def list_global_tables_written(function: Any, tables: Collection[Any]) -> list[Any]:
+    """Return the global ``tables`` that a function plainly writes."""
+    replicated = [each for each in tables if getattr(each, "is_global", False)]
+    written = find_tables_written(function, replicated) if replicated else ()
+    return [each for each in replicated if each.name in written]
+
+
 class _UseSearch(CodeSearch):
     """A search that ends at the names of ``find_paths``. ``used`` has the ids of their tables."""
 

@@ -33,7 +33,11 @@ def create(kind, source):
 
 @pytest.mark.parametrize(
     ("kind", "source"),
-    [("Table", "input"), ("Table", "table"), ("Table", "group_by"), ("GlobalTable", "input")],
+    [
+        (kind, source)
+        for kind in ("Table", "GlobalTable")
+        for source in ("input", "table", "group_by")
+    ],
 )
 async def test_a_key_index_gets_the_partition_count_of_its_table(tmp_path, kind, source):
     topics = describe_topology(get_runtime(create(kind, source))).topics
@@ -43,6 +47,54 @@ async def test_a_key_index_gets_the_partition_count_of_its_table(tmp_path, kind,
         await driver.feed_many("pages", zip(KEYS, KEYS, strict=True))
         await driver.settle()
         assert sorted(driver.table("visits-key_index")) == sorted(KEYS)
+
+
+@pytest.mark.parametrize("is_grouped", [False, True])
+async def test_a_global_table_gets_the_partition_count_of_its_writer(tmp_path, is_grouped):
+    app = onceflow.App("shop", topic_partitions=2)
+    visits = app.GlobalTable("visits", default=int)
+    out = app.topic("out", value_serializer="json")
+
+    async def direct(stream):
+        async for customer in stream:
+            visits[customer] += 1
+
+    async def grouped(stream):
+        async for customer in stream.group_by(str, name="customer", partitions=3):
+            visits[customer] += 1
+
+    pages = app.topic("pages", key_type=str, partitions=4 if is_grouped else 3)
+    app.agent(pages, name="count")(grouped if is_grouped else direct)
+
+    @app.agent(app.topic("questions", key_type=str, partitions=5))
+    async def answer(stream):
+        async for customer in stream:
+            await out.send(value=visits[customer])
+
+    async with TopologyDriver(app, tmp_path) as driver:
+        await driver.feed_many("pages", zip(KEYS, KEYS, strict=True))
+        await driver.settle()
+        await driver.feed_many("questions", zip(KEYS, KEYS, strict=True))
+        await driver.settle()
+        assert [each.value for each in driver.outputs("out")] == [b"1"] * len(KEYS)
+
+
+@pytest.mark.parametrize("kind", ["Table", "GlobalTable"])
+async def test_a_group_by_in_an_untaken_branch_does_not_size_a_table(tmp_path, kind):
+    app = onceflow.App("shop", topic_partitions=2)
+    visits = getattr(app, kind)("visits", default=int)
+
+    @app.agent(app.topic("pages", key_type=str, partitions=2))
+    async def count(stream):
+        if not kind:
+            stream = stream.group_by(str, name="customer", partitions=3)
+        async for customer in stream:
+            visits[customer] += 1
+
+    async with TopologyDriver(app, tmp_path) as driver:
+        await driver.feed_many("pages", zip(KEYS, KEYS, strict=True))
+        await driver.settle()
+        assert driver.table("visits") == dict.fromkeys(KEYS, 1)
 
 
 @pytest.mark.parametrize("declared", [None, 3])
