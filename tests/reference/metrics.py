@@ -50,7 +50,7 @@ metrics at `/metrics` on their HTTP address, which is `127.0.0.1:9464` by defaul
 Durations are in seconds and sizes in bytes. A histogram has the usual `_bucket`, `_sum` and
 `_count` series. A metric of type info is a gauge with the value 1. A worker exports at most
 {METRIC_SERIES_MAX:,} series per metric, and records further label combinations under
-the value `other`.
+the value `other`. The series of a deleted topic are removed.
 
 ## Labels
 

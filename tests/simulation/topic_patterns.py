@@ -139,6 +139,25 @@ def nothing_matches_at_first(shop):
 
 
 @scenario
+def a_deleted_topic_has_no_metrics(shop):
+    def list_series(name):
+        lines = shop.worker.runtime.context.metrics.render_prometheus().decode().splitlines()
+        return {each.partition("{")[0] for each in lines if f'topic="{name}"' in each}
+
+    add_topic(shop, "pay.de")
+    shop.start()
+    expect_balances(shop, 1)
+    assert {"onceflow_records_waiting", "onceflow_records_consumed_total"} <= list_series("pay.de")
+    shop.kafka.delete_topic("pay.de")
+    shop.sleep(JOIN_S)
+    assert not list_series("pay.de"), list_series("pay.de")
+    assert "onceflow_dead_letters_total" in list_series("payments")
+    add_topic(shop, "pay.de")
+    expect_balances(shop, 2)
+    assert "onceflow_dead_letters_total" in list_series("pay.de")
+
+
+@scenario
 def tables_get_the_count_of_the_matches(shop):
     shop.kafka.delete_topic("payments")
     add_topic(shop, "pay.de", 3)

@@ -17,7 +17,7 @@ at scrape time (https://prometheus.github.io/client_python/multiprocess/).
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from functools import partial
 
 from prometheus_client import (
@@ -224,6 +224,18 @@ class WorkerMetrics:
         for spec, series in self._series.items():
             if spec.kind is MetricKind.GAUGE and spec.labels[: len(names)] == names:
                 series.remove_series(values)
+
+    def remove_topic(self, topic: str) -> None:
+        """Remove all series of a deleted topic, which would count towards their limit forever."""
+        for spec, series in self._series.items():
+            if spec.labels[:1] == ("topic",):
+                series.remove_series((topic,))
+
+    def remove_other_series(self, spec: MetricSpec, kept: Collection[str]) -> None:
+        """Remove the series of a metric whose first label is not among ``kept``."""
+        series = self._series[spec]
+        for labels in [each for each in series.updates if each[0] not in kept]:
+            series.remove_series(labels)
 
     def mark_transaction_empty(self) -> None:
         """Reset the age of the open transaction to zero, because it has no records yet."""

@@ -239,6 +239,7 @@ class PatternWatcher:
         # A revocation keeps the results of calls by offset, which a recreated topic reuses.
         self._membership.calls.cancel(frozenset(Partition(name, number) for number in range(count)))
         self._topology.remove_topic(name)
+        self._context.metrics.remove_topic(name)
         self.growth.forget_topic(name)
         self._context.record_id_prefixes.pop(name, None)
         intake.inputs.drop_partitions([each for each in intake.inputs if each.topic == name])

@@ -646,7 +646,9 @@ class EngineRuntime(EngineComponents):
         for watermark in iter_watermark_statuses(self.tasks.watermarks):
             if watermark.watermark_s is not None:
                 update(metric_definitions.EVENT_CLOCK, watermark.watermark_s, *watermark.partition)
-        for topic, records in self.intake.count_waiting_records().items():
+        waiting = self.intake.count_waiting_records()
+        self.context.metrics.remove_other_series(metric_definitions.RECORDS_WAITING, waiting)
+        for topic, records in waiting.items():
             update(metric_definitions.RECORDS_WAITING, records, topic)
         self.calls.update_metrics()
         self.status.measure()
