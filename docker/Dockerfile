@@ -56,7 +56,8 @@ EXPOSE 9464
 # The health check does not depend on Kafka, because restarting a worker does not fix a broker.
 HEALTHCHECK --interval=10s --timeout=3s --start-period=60s --retries=3 \
     CMD ["python", "-c", "import urllib.request as r; r.urlopen('http://127.0.0.1:9464/health/live', timeout=2)"]
-ENTRYPOINT ["onceflow"]
+# Linux would drop a SIGTERM for process 1 while Python starts. A blocked one waits for onceflow.
+ENTRYPOINT ["env", "--block-signal=TERM", "onceflow"]
 CMD ["--help"]
 
 FROM worker AS demo

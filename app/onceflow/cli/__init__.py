@@ -27,6 +27,7 @@ from onceflow.cli.console_output import print_message, print_text
 from onceflow.errors import InvariantViolation, OnceflowError
 from onceflow.limits import STARTING_OBJECTS_MAX
 from onceflow.observe.redaction import redact_text
+from onceflow.stop_signal import exit_on_sigterm
 
 
 class _CommandModuleAndHelp(NamedTuple):
@@ -209,6 +210,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         SystemExit: always, with one of the exit codes of `onceflow.errors`.
     """
     if arguments is None:  # not embedded in another program
+        exit_on_sigterm()
         gc.set_threshold(STARTING_OBJECTS_MAX)
         # The terminal may not support every character, and arguments may have invalid bytes.
         cast("TextIOWrapper", sys.stdout).reconfigure(errors="backslashreplace")

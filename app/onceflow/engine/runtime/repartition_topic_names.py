@@ -44,6 +44,7 @@ from onceflow.kafka.errors import check_local_broker_listens
 from onceflow.limits import ADMIN_ATTEMPT_S, OFFSETS_S_MAX
 from onceflow.observe.diagnostic_kinds import DiagnosticKind
 from onceflow.output_name_suffix import has_name_suffix
+from onceflow.stop_signal import restart_process
 
 if TYPE_CHECKING:
     from onceflow.engine.clients.kafka_clients import KafkaClients
@@ -294,7 +295,7 @@ def adopt_repartition_names(components: EngineComponents, command: Sequence[str]
         sys.stdout.flush()
         environ = {**os.environ, FORM_VARIABLE: form}
         # The names are chosen when the application is imported, so other names need a new process.
-        os.execve(sys.executable, [*(command or sys.orig_argv)], environ)  # noqa: S606 - our own
+        restart_process(command or sys.orig_argv, environ)
 
 
 def may_need_other_repartition_names(context: WorkerContext) -> bool:
