@@ -21,6 +21,7 @@ import onceflow
 from harness.databases.server_process import ServerProcess
 from harness.programs.prerequisites import require_program
 from onceflow.decisions.outage_evidence import FailureCause
+from onceflow.engine.failures.client_errors import is_read_only_error
 from onceflow.engine.failures.service_errors import find_failure_cause
 
 
@@ -187,6 +188,11 @@ def test_no_host_in_the_wanted_role_is_an_outage(postgres, runner):
     url = f"postgresql://onceflow@127.0.0.1:{postgres.process.port}/postgres"
     error = catch(runner.run, asyncpg.connect(url, target_session_attrs="standby"))
     assert find_failure_cause(error) is FailureCause.OUTAGE
+
+
+@pytest.mark.parametrize(("number", "expected"), [(1290, True), (1836, True), (1213, False)])
+def test_a_former_mysql_primary_is_recognized(number, expected):
+    assert is_read_only_error(pymysql.OperationalError(number, "")) is expected
 
 
 def test_the_limit_of_a_mysql_user_is_an_outage():

@@ -35,7 +35,7 @@ def test_agents_survive_closed_connections(postgres, unique, tmp_path):
         check=False,
     )
     assert done.returncode == 0, done.stdout + done.stderr
-    assert "13 passed" in done.stdout
+    assert "35 passed" in done.stdout
 
 
 def test_a_worker_imports_neither_orm(tmp_path):

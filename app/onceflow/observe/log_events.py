@@ -23,10 +23,11 @@ class LogEvent(StrEnum):
     ``worker_id``, ``incarnation``, ``task`` or ``commit_epoch`` gets the prefix ``extra_``."""
 
     DJANGO_CONNECTION_LOST = "django_connection_lost"
-    """warning: A connection of Django's ORM to ``database`` no longer works, and is replaced. The
-    state of its session, such as advisory locks and temporary tables, is lost.
+    """warning: A connection of Django's ORM to ``database`` no longer works, or its server has
+    rejected a write as read-only. The connection is replaced. The state of its session, such as
+    advisory locks and temporary tables, is lost.
 
-    Action: None after a restart of the database. If it recurs, look for an idle timeout in the
+    Action: None after a restart or a switchover. If it recurs, look for an idle timeout in the
     server or in a proxy."""
 
     HTTP_LISTENING = "http_listening"

@@ -104,7 +104,7 @@ class AsyncCallSpec(NamedTuple):
                 "the function is a generator, but it must produce one result per record; use "
                 "return instead of yield"
             )
-        elif not (inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(code)):
+        elif not any(map(inspect.iscoroutinefunction, (self.function, function, code))):
             wrong = (
                 "the function must be an `async def`, or it would block the whole worker while it "
                 "waits. To call blocking code, await asyncio.to_thread(...) in an `async def`"

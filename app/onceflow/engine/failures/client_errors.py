@@ -102,6 +102,7 @@ _MYSQL_ERRORS: Final = _index(
         _FAILED: "1213 1317 1205 1969 3024",
     }
 )
+_READ_ONLY_CODES: Final = frozenset({"25006", "1290", "1836"})
 _CONNECT_TIMEOUTS: Final = frozenset(
     {
         "ConnectTimeout",  # httpx, requests, botocore
@@ -173,8 +174,17 @@ def classify_client_error(error: BaseException) -> ServiceError | None:
     return found
 
 
+def is_read_only_error(error: BaseException) -> bool:
+    """Return whether a driver's error says that the server is read-only, as a former primary is."""
+    return _read_database_code(error, _list_class_names(error)) in _READ_ONLY_CODES
+
+
+def _list_class_names(error: BaseException) -> set[str]:
+    return {f"{e.__module__.partition('.')[0]}.{e.__name__}" for e in type(error).__mro__}
+
+
 def _classify_one(error: BaseException) -> ServiceError | None:
-    names = {f"{e.__module__.partition('.')[0]}.{e.__name__}" for e in type(error).__mro__}
+    names = _list_class_names(error)
     rules = _classify_response, _classify_code, _classify_message, _classify_class
     return next(filter(None, (rule(error, names) for rule in rules)), None)
 
@@ -210,11 +220,17 @@ def _parse_status(error: BaseException, names: set[str]) -> int | None:
 def _classify_code(error: BaseException, names: set[str]) -> ServiceError | None:
     if "grpc.RpcError" in names and callable(code := read_path(error, "code")):
         return _GRPC_STATUSES.get(read_path(code(), "name"), _REJECTED)
-    if names & {"pymysql.MySQLError", "MySQLdb.MySQLError"} and error.args:
-        return _MYSQL_ERRORS.get(str(error.args[0]))
     if isinstance(error, OSError) and error.errno in _UNREACHABLE:
         return _UNAVAILABLE
-    return _SQL_STATES.get(str(read_path(error, "sqlstate") or read_path(error, "pgcode")))
+    found = _read_database_code(error, names)
+    return _SQL_STATES.get(found) or _MYSQL_ERRORS.get(found)
+
+
+def _read_database_code(error: BaseException, names: set[str]) -> str:
+    """Return MySQL's error number, or else the SQLSTATE."""
+    if names & {"pymysql.MySQLError", "MySQLdb.MySQLError"} and error.args:
+        return str(error.args[0])
+    return str(read_path(error, "sqlstate") or read_path(error, "pgcode"))
 
 
 def _classify_message(error: BaseException, names: set[str]) -> ServiceError | None:

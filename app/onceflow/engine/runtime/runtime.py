@@ -22,9 +22,10 @@ from onceflow.engine.calls.earlier_offsets import find_first_kept_offset
 from onceflow.engine.context.component_registry import get_component_registry
 from onceflow.engine.context.concurrent_requests import run_concurrently
 from onceflow.engine.context.worker_context import wall_ms
-from onceflow.engine.execution.django_connections import install_django_connection_renewal
 from onceflow.engine.execution.external_call_guard import ExternalCallGuard
+from onceflow.engine.failures.django_connections import install_django_connection_renewal
 from onceflow.engine.failures.failure_options import resolve_failure_options
+from onceflow.engine.failures.sqlalchemy_connections import install_sqlalchemy_connection_renewal
 from onceflow.engine.metadata import kinds
 from onceflow.engine.output.background_work import install_agent_job_marking
 from onceflow.engine.punctuation.punctuation import DueCallbackPunctuator
@@ -226,6 +227,7 @@ class EngineRuntime(EngineComponents):
         self.context.report_state(WorkerState.STARTING)
         self.gate.loop.bind()
         install_django_connection_renewal()
+        install_sqlalchemy_connection_renewal()
         install_agent_job_marking()
         self.app.exit_stack.callback(self._fail_pending_calls)
         # The application may have been imported long ago, in the process that forked this one.

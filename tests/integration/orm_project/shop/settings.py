@@ -1,4 +1,4 @@
-"""Django's defaults, with the database of the test."""
+"""Django's defaults, with the database of the test, and two variants of them."""
 
 import os
 
@@ -13,3 +13,5 @@ DATABASES = {
         "OPTIONS": _options,
     }
 }
+DATABASES["pooled"] = DATABASES["default"] | {"OPTIONS": _options | {"pool": {"min_size": 2}}}
+DATABASES["manual"] = DATABASES["default"] | {"AUTOCOMMIT": False}

@@ -8,6 +8,7 @@ import json
 
 import faust
 import pytest
+from asgiref.sync import sync_to_async
 
 import onceflow
 from harness.awaiting import until
@@ -607,7 +608,9 @@ def test_a_non_callable_is_rejected_immediately(function, agent, message):
         an_app(function, agent=agent)
 
 
-@pytest.mark.parametrize("function", [Model(), functools.partial(two, 1), Model().__call__])
+@pytest.mark.parametrize(
+    "function", [Model(), functools.partial(two, 1), Model().__call__, sync_to_async(blocking)]
+)
 def test_any_callable_that_returns_an_awaitable_is_accepted(function):
     an_app(function)
 
