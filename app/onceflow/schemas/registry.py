@@ -85,6 +85,7 @@ class RegistryClient:
         self._is_in_memory = url.startswith("mock://")
         self._has_one_context = self._is_in_memory or "/contexts/" in self.address
         """Whether all requests go to one context, so that an id needs no subject."""
+        self.has_compared_contexts = False
         self._registered: dict[str, Any] = {}
         self._has_authenticated = env.was_restarted
         """Whether the registry has accepted the credentials before.
@@ -181,6 +182,7 @@ class RegistryClient:
         self, number: int, subjects: Sequence[str], contexts: Iterable[str]
     ) -> list[SchemaDefinition]:
         """Return the schemas of an id in the contexts from which ``subjects`` may have it."""
+        self.has_compared_contexts = True
         registered: dict[str, list[str]] = {}
         for context in contexts:
             query = _build_subject_query(str(QualifiedSubject(context))) | {"deleted": True}

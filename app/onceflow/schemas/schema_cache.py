@@ -166,6 +166,11 @@ class SchemaCache:
                 self._registry = self._connect()
             return self._registry
 
+    @property
+    def has_compared_contexts(self) -> bool:
+        """Whether an id was looked up in several contexts, so that only some topics may lack it."""
+        return self._registry is not None and self._registry.has_compared_contexts
+
     def close(self) -> None:
         """Close the registry client; the next request creates a new one."""
         if self._registry is not None:

@@ -38,7 +38,11 @@ from onceflow.engine.joins.key_formats import JoinKeyFormats
 from onceflow.engine.output.oversized_records import find_size_errors
 from onceflow.engine.output.sender import can_send_batch
 from onceflow.engine.runtime.runtime import get_runtime
-from onceflow.engine.serde.schema_codec import SchemaAwareCodec, get_schema_aware_codec
+from onceflow.engine.serde.schema_codec import (
+    SchemaAwareCodec,
+    SchemaRegistryFormatMarker,
+    get_schema_aware_codec,
+)
 from onceflow.engine.serde.topic_codecs import TopicCodecs
 from onceflow.engine.tables.stream_join_table import StreamJoinBufferTable, StreamJoinResults
 from onceflow.engine.tables.timers import DormantTimers, Timers
@@ -46,6 +50,7 @@ from onceflow.engine.topology.agent_inspection import get_topic_names
 from onceflow.errors import ConfigError, Unreachable
 from onceflow.kafka.records import RecordRun
 from onceflow.observe import metric_definitions
+from onceflow.schemas.registered_schema import get_schema_prefix
 from onceflow.state.join_buffer_codec import pack_joined_values, unpack_joined_values
 
 if TYPE_CHECKING:
@@ -83,6 +88,36 @@ class JoinInputTopics(Topic):
     def codecs(self) -> TopicCodecs:
         """The pass-through codecs, which leave keys and values as raw bytes."""
         return _IDENTITY_CODECS
+
+    def join_records(
+        self, table: StreamJoinBufferTable, event: RecordEvent, stop: int
+    ) -> tuple[int, StreamJoinResults]:
+        """Join the records from ``event`` on; see `StreamJoinBufferTable.join_records`."""
+        stop, results = table.join_records(event, stop)
+        # These records are not marked as read yet, so only an abort can repeat them without the
+        # failed one. A failure after the write causes that abort.
+        if get_context(self.app).schemas.has_compared_contexts:
+            self._check_own_schemas(event, stop)
+        return stop, results
+
+    def _check_own_schemas(self, event: RecordEvent, stop: int) -> None:
+        """Fail a record whose own topic gives no schema, if its side has several origins.
+
+        The buffer does not keep a record's topic, so the record could get the schema of another.
+        """
+        run = event.batch.run
+        side = self.given[run.topic]
+        if not isinstance(
+            get_schema_aware_codec(side.value_serializer), SchemaRegistryFormatMarker
+        ):
+            return
+        if len(describe_schema_source(self.app, side.topics, "value", None).origins) == 1:
+            return
+        get_schema = get_context(self.app).schemas.fetched.get_reader(run.topic, "value").get_schema
+        columns = run.keys, run.values, run.offsets, run.event_times
+        records = RecordBatch(run.topic, run.number, *columns)[event.index : stop]
+        prefixes = [value and get_schema_prefix(value) for value in records.values]
+        decode_column("value", prefixes, lambda each: each and get_schema(each), records.blame)
 
 
 def find_declared_topic(app: AppT, name: str) -> Topic:
@@ -308,7 +343,7 @@ class DirectJoinInput(JoinInputTopics):
         run = event.batch.run
         if run.topic in self.pairs.topics:
             return self.pairs.columns(event, stop)
-        stop, results = self.waiting.join_records(event, stop)
+        stop, results = self.join_records(self.waiting, event, stop)
         nothing: list[bytes | None] = [None] * len(results.keys)
         pairs = RecordBatch(
             run.topic, run.number, results.keys, nothing, results.offsets, results.times_ms
@@ -517,7 +552,7 @@ def _add_join_agent(
 
     async def join_and_send_pairs(stream: Stream) -> None:
         sent = 0
-        async for met in stream.parts(join_table.join_records):
+        async for met in stream.parts(partial(inputs.join_records, join_table)):
             number = cast("RecordEvent", current_record()).batch.number
             await _send_pairs(pairs, number, met)
             sent += len(met.keys)

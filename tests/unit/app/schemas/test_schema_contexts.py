@@ -295,6 +295,31 @@ async def test_a_direct_join_fetches_the_schemas_of_buffered_records(linked, tmp
     assert pairs == [(AS_ORDER, AS_REFUND)]
 
 
+@pytest.mark.parametrize("topic", ["orders", "renamed"])
+@pytest.mark.parametrize("is_direct", [False, True])
+async def test_a_buffered_record_does_not_get_the_schema_of_another_topic_of_its_side(
+    linked, tmp_path, topic, is_direct
+):
+    lefts, dead, log = [], [], None
+    columns = pa.schema({"cents": pa.int64(), "tax": pa.int64()})
+    for fed in (topic, "refunds"):
+        app = create_app(linked)
+        sides = declare(app, "orders", "renamed"), declare(app, "refunds")
+        join = app.join(*sides, within=(-60, 60), grace=60)
+
+        @app.agent(join.at_once() if is_direct else join, name="match")
+        async def match(stream):
+            async for batch in stream.batches():
+                lefts.extend(batch.sides()[0].to_arrow(columns).select(columns.names).to_pylist())
+
+        driver = TopologyDriver(app, tmp_path / fed)
+        log = driver._log = log or driver._log
+        async with driver:
+            await process(driver, fed)
+            dead = driver.outputs("shop-dead-letter")
+    assert (lefts, len(dead)) == (([AS_ORDER], 0) if topic == "orders" else ([], 1))
+
+
 async def test_one_declaration_rejects_an_id_that_differs_between_its_topics(linked, tmp_path):
     app = create_app(linked)
     seen = collect(app, declare(app, "orders", "refunds"), on_error="stop")
