@@ -49,6 +49,7 @@ from onceflow.serialization.tables.value_snapshots import (
     SCALARS,
     Mutability,
     is_flat_and_unchanged,
+    is_read_back_as,
     is_unchanged,
     retake_general_snapshot,
     take_general_snapshot,
@@ -379,7 +380,10 @@ class ValueTracker:
         copies = latest.list_copies()
         for held in copies:
             cls = held.value.__class__
-            is_current = not held.is_outdated and is_unchanged(held.snapshot, cls, fresh)
+            is_current = not held.is_outdated and (
+                is_unchanged(held.snapshot, cls, fresh)
+                or (not held.is_changed and is_read_back_as(held.value, fresh))
+            )
             if is_current and self._try_share(record, held, origin, plan):
                 held.is_read = True
                 return held.value

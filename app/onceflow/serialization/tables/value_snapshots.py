@@ -153,6 +153,21 @@ def is_unchanged(snapshot: Any, cls: type, value: Any) -> bool:
     return _describe(value) == snapshot
 
 
+def is_read_back_as(value: Any, fresh: Any) -> bool:
+    """Return whether ``fresh`` is ``value`` without the classes that an untyped table drops."""
+    return is_unchanged(take_snapshot(_drop_scalar_classes(value)), value.__class__, fresh)
+
+
+def _drop_scalar_classes(value: Any) -> Any:
+    if value.__class__ is dict:
+        return {_drop_scalar_classes(k): _drop_scalar_classes(v) for k, v in value.items()}
+    if value.__class__ is list:
+        return [*map(_drop_scalar_classes, value)]
+    if isinstance(value, Enum):
+        return value.value
+    return float(value) if isinstance(value, float) else value
+
+
 def _describe(value: Any) -> object:
     """Return a copy of a value's state, made of lists and immutable objects.
 

@@ -1,6 +1,7 @@
 """A table value that is changed in place is stored, unless the code declines the change."""
 
 import dataclasses
+import enum
 import json
 import operator
 import re
@@ -435,6 +436,17 @@ async def test_each_record_of_a_list_can_change_its_own_window(app, tmp_path):
 async def test_a_session_is_closed_with_its_last_change(app, tmp_path):
     body = "t[k].value().append(x)\nif x == 500:\n    t[k].close()"
     assert await close_windows(app, tmp_path, SHAPES["session"], body) == {0: [30, 500], 70: [20]}
+
+
+class Status(enum.StrEnum):
+    OPEN = "open"
+
+
+@pytest.mark.parametrize("other", [1, Decimal(1)], ids=repr)
+async def test_an_assigned_dict_with_an_enum_is_what_the_record_reads_next(app, tmp_path, other):
+    body = "t[k] = v = {'n': 0, 'all': [status], 'other': other}\nt[k]['n'] += x\nv['n'] += 1"
+    declare(app, body, app.Table("t"), names={"status": Status.OPEN, "other": other})
+    assert get_field(await run(app, tmp_path), "n") == {"ann": 21, "bob": 6}
 
 
 class RecordBox(faust.Record):
