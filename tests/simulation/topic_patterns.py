@@ -452,6 +452,38 @@ def a_crash_does_not_hide_a_loss(shop):
 
 
 @scenario
+def workers_wait_quietly_for_a_missing_report(shop):
+    add_topic(shop, "pay.de")
+    first, second = start_two(shop)
+    shop.simulation.is_expected_exit = lambda _: True
+    first.kill()
+    shop.kafka.delete_topic("pay.de")
+    shop.sleep(12)
+    logged = []
+    shop.simulation.on_log.append(lambda record: logged.append(str(record.msg)))
+    second.runtime.membership.intake.poll.rejoin(None)  # A new client reports missing topics.
+    assert LOST in read_refusal(shop, second)
+    assert not [each for each in logged if "Create the topic" in each], logged
+
+
+@scenario
+def an_idle_topic_is_deleted_soon_after_a_start(shop):
+    def declare(app):
+        @app.agent(app.topic(pattern="pay", value_serializer="json"), name="book")
+        async def book(stream):
+            async for _ in stream:
+                pass
+
+    shop.deploy(declare)
+    shop.kafka.create_topic("pay.de", 2)
+    shop.start()
+    shop.kafka.delete_topic("pay.de")
+    shop.sleep(60)
+    shop.pay()
+    assert not shop.kafka.lag("shop", ["payments"])
+
+
+@scenario
 def a_topic_leaves_when_it_becomes_an_output(shop):
     shop.deploy(partial(balances, copy=lambda: "pay" + ".out".lower()))
     shop.kafka.create_topic("pay.out", 2)

@@ -177,6 +177,6 @@ def describe_loss(reports: Collection[ReadProgress]) -> str:
         return ""
     part = f"partition {', '.join(unwatched)}" if reports else "it"
     return (
-        f"the topic disappeared while no worker was reading {part}, so it may have had "
-        "unprocessed records"
+        f"the topic disappeared while no worker was reading {part}, or that worker stopped before "
+        "it could report. So the topic may have had unprocessed records"
     )

@@ -285,6 +285,11 @@ class GroupMembership:
         if poll is not None and has_forgotten_brokers(document):
             poll.rejoin("Kafka reported no live brokers, so the consumer has forgotten them all")
 
+    async def unsubscribe(self, topics: Collection[str]) -> None:
+        """Drop topics from the subscription, because the consumer fails on those that are gone."""
+        if not self._subscribed.isdisjoint(topics):
+            await self.subscribe(sorted(self._subscribed.difference(topics)))
+
     def on_commit_result(self, result: ev.EpochEvent) -> None:
         """Rejoin the group if it keeps rejecting offsets, although no rebalance is reported."""
         if isinstance(result, ev.TransactionEnded):

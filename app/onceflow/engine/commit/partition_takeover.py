@@ -421,7 +421,8 @@ class PartitionTakeoverDriver:
     async def _read_log_bounds(self, partitions: frozenset[Partition]) -> td.LogBoundsRead:
         marks = await self.clients.admin.fetch_watermarks(partitions)
         bounds = {p: td.LogBounds(Offset(m.low), Offset(m.high)) for p, m in marks.items()}
-        return td.LogBoundsRead(bounds, await self.patterns.find_recreated(partitions))
+        ends = {p: m.high for p, m in marks.items()}
+        return td.LogBoundsRead(bounds, await self.patterns.find_recreated(ends))
 
     async def _read_offsets(
         self, partitions: frozenset[Partition], stability: OffsetReadConsistency

@@ -36,6 +36,8 @@ class PatternProgressTracker:
         self._resolver = resolver
         self._membership = membership
         self._looks: dict[Partition, _Look] = {}
+        self._takeover_ends: dict[Partition, tuple[int, float]] = {}
+        """The end of each partition that has yet to be claimed, and when it was read."""
         self._published: dict[str, ReadProgress] = {}
 
     def get_ends(self) -> dict[Partition, int]:
@@ -64,7 +66,15 @@ class PatternProgressTracker:
             elif look and partition.topic not in names:
                 self._looks[partition] = look._replace(end=max(look.end, end))
 
+    def accept_takeover_ends(self, ends: Mapping[Partition, int]) -> None:
+        """Let the claim of these partitions count as a look, because no scan may follow in time."""
+        self._takeover_ends |= {each: (end, env.monotonic()) for each, end in ends.items()}
+
     def on_committed(self, offsets: Mapping[Partition, int]) -> None:
+        for partition in offsets.keys() & self._takeover_ends.keys():
+            end, at_s = self._takeover_ends.pop(partition)
+            look = self._looks.get(partition, _Look(offsets[partition], end, at_s))
+            self._looks[partition] = _Look(look.offset, max(look.end, end), max(look.at_s, at_s))
         for partition in offsets.keys() & self._looks.keys():
             look = self._looks[partition]
             self._looks[partition] = look._replace(offset=max(look.offset, offsets[partition]))
@@ -99,4 +109,5 @@ class PatternProgressTracker:
 
     def forget_topic(self, name: str) -> None:
         self._looks = {p: look for p, look in self._looks.items() if p.topic != name}
+        self._takeover_ends = {p: at for p, at in self._takeover_ends.items() if p.topic != name}
         self._published.pop(name, None)

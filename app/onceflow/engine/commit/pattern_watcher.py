@@ -22,7 +22,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -172,6 +172,7 @@ class PatternWatcher:
         """Report on the deleted topics, and scan until the others' reports are in or overdue."""
 
         async def scan_again() -> PatternScan:
+            await self._membership.unsubscribe(self.resolver.list_departures(scan))
             if not await self.progress.publish(scan.deleted):
                 await asyncio.sleep(1)
             await self._backup.read_metadata()
@@ -311,18 +312,19 @@ class PatternWatcher:
         if (poll := self._membership.intake.poll) is not None and not self._context.is_stopping:
             poll.rejoin(None)
 
-    async def find_recreated(self, partitions: Collection[Partition]) -> frozenset[Partition]:
+    async def find_recreated(self, ends: Mapping[Partition, int]) -> frozenset[Partition]:
         """Return the partitions whose committed offsets belong to an earlier topic of their name.
 
-        Call this after the previous owners are fenced, and the offsets and bounds are read.
+        Call this after the previous owners are fenced, and the offsets and ``ends`` are read.
         """
         ids = self._topology.matched_ids
-        if not (own := [each for each in partitions if each.topic in ids]):
+        if not (own := {each: end for each, end in ends.items() if each.topic in ids}):
             return frozenset()
         metadata = await self._backup.read_metadata()
         _, name = await self._describe_joined()
         if name:
             raise Unreachable(f"The topic {name} was deleted during a takeover, which starts again")
+        self.progress.accept_takeover_ends(own)
         backups = {each: at for each in own if (at := metadata.get(kinds.POSITION, each))}
         return frozenset(
             each for each, at in backups.items() if not is_same_topic(at.topic_id, ids[each.topic])
