@@ -16,6 +16,7 @@ from typing import Any, Final, NamedTuple
 
 from onceflow.engine.topology.agent_inspection import get_function_scope, unwrap_table
 from onceflow.engine.topology.code_hints import CodeSearch, find_names
+from onceflow.engine.upgrade.nested_functions import NestedFunctions, find_variables
 
 _PURE_FUNCTIONS: Final = frozenset({"abs", "float", "int", "len", "max", "min", "round", "str"})
 
@@ -42,29 +43,32 @@ def may_depend_on(agent: Any, table: str, carried: Collection[str], *, is_sender
     except OSError, SyntaxError, TypeError:
         return True
     scope = {**vars(builtins), **get_function_scope(function)}
-    own = function.__code__.co_varnames + function.__code__.co_cellvars
-    values = {name: scope[name] for name in _find_names(tree).difference(own) if name in scope}
+    own, outer, shared = find_variables(function.__code__)
+    values = {name: scope[name] for name in _find_names(tree) & outer if name in scope}
     tables = agent.app.tables
     names = {
         name: each
         for name, value in values.items()
         for each in carried
-        if unwrap_table(value) is tables.get(each, tree)
+        if name not in own and unwrap_table(value) is tables.get(each, tree)
     }
     reached = _map_reached_objects(agent, {n: e for n, e in values.items() if n not in names})
     if table not in names.values() or any(
         each is tables[table] for found in reached.values() for each in found
     ):
         return True
-    local = {*function.__code__.co_varnames} - _find_bound_names(tree)
-    local |= _rename_reused_variables(tree, local)
+    nested = NestedFunctions(tree)
+    nested.rename_parameters(outer | {each.name for each in nested.definitions})
+    local = own - outer - _find_bound_names(tree)
+    local |= _rename_reused_variables(tree, local - shared)
     entries = _find_entry_variables(tree, names).intersection(local)
     makers = {n for n, e in values.items() if inspect.isclass(e) or e is vars(builtins).get(n)}
-    calls = _CallEffects(
-        _find_aliases(tree, reached.keys()), makers - _CHANGING_BUILTINS - reached.keys()
-    )
+    kept = _find_aliases(tree, nested, reached.keys() | nested.find_changing_names(_PURE_FUNCTIONS))
+    calls = _CallEffects(kept, makers - _CHANGING_BUILTINS - reached.keys() - own)
     flow = _NameFlow(names, local, entries, calls, is_sender=is_sender)
-    return table in map(names.get, flow.find_effective_names(tree))
+    # The caller may keep an argument that a nested function changes.
+    exposed = nested.find_parameters().union(*map(_find_names, nested.opaque))
+    return table in map(names.get, flow.find_effective_names(tree, exposed))
 
 
 def _map_reached_objects(agent: Any, values: Mapping[str, Any]) -> dict[str, list[Any]]:
@@ -79,9 +83,9 @@ def _map_reached_objects(agent: Any, values: Mapping[str, Any]) -> dict[str, lis
     return reached
 
 
-def _find_aliases(tree: ast.AST, names: Collection[str]) -> set[str]:
+def _find_aliases(tree: ast.AST, nested: NestedFunctions, names: Collection[str]) -> set[str]:
     """Return ``names``, and the variables that are assigned from any of the result."""
-    assignments = list[tuple[set[str], set[str]]]()
+    assignments = [(bound, _find_names(source)) for bound, source in nested.iter_bindings()]
     for node in ast.walk(tree):
         match node:
             case ast.Assign(targets, value):
@@ -104,9 +108,10 @@ def _find_aliases(tree: ast.AST, names: Collection[str]) -> set[str]:
 
 
 def _find_bound_names(tree: ast.AST) -> set[str | None]:
-    """Return the names that parameters, handlers and patterns bind."""
-    binders = (e for e in ast.walk(tree) if isinstance(e, ast.ExceptHandler | ast.MatchAs))
-    return {e.name for e in binders} | {e.arg for e in ast.walk(tree) if isinstance(e, ast.arg)}
+    """Return the names that parameters, handlers, patterns, imports and definitions bind."""
+    fields = ("name", "asname", "rest")
+    names = {getattr(each, field, None) for each in ast.walk(tree) for field in fields}
+    return names | {each.arg for each in ast.walk(tree) if isinstance(each, ast.arg)}
 
 
 def _rename_reused_variables(tree: ast.Module, local: Collection[str]) -> set[str]:
@@ -236,8 +241,9 @@ class _NameFlow:
         self._effective: set[str] = set()
         self._sources: dict[str, set[str]] = {}
 
-    def find_effective_names(self, tree: ast.AST) -> set[str]:
-        """Return the names whose values can reach anything that shadow mode keeps."""
+    def find_effective_names(self, tree: ast.AST, exposed: Collection[str]) -> set[str]:
+        """Return the names whose values can reach ``exposed``, or anything else that is kept."""
+        self._effective.update(exposed)
         self._visit(tree)
         while added := {n for e in self._effective for n in self._sources.pop(e, ())}:
             self._effective |= added
@@ -324,7 +330,7 @@ class _NameFlow:
     def _has_effect(self, node: ast.AST) -> bool:
         match node:
             case ast.Call(ast.Name(name)):
-                return name not in _PURE_FUNCTIONS
+                return name not in _PURE_FUNCTIONS or name in self._calls.kept
             case ast.Call(function):
                 return not self._is_carried(function)
             case _:

@@ -1,5 +1,6 @@
 """A carried table matters only if its entries can reach something that shadow mode keeps."""
 
+import asyncio
 import json
 from typing import NamedTuple
 
@@ -8,7 +9,7 @@ import pytest
 import onceflow
 from onceflow.engine.upgrade.shadow_effects import may_depend_on
 
-carried = computed = out = None
+carried = computed = out = last_total = None
 
 
 async def reports(stream):
@@ -176,6 +177,115 @@ async def also_reads_in_a_function(stream):
         computed[key] = get_price(key)
 
 
+async def reports_in_tasks(stream):
+    def label(key, total):
+        return f"{key}: {total}"
+
+    async def consume(source):
+        async for key, cents in source.items():
+            total = carried[key] + cents
+            carried[key] = total
+            await out.send(value=label(key, total))
+            computed[key] += 1
+
+    async with asyncio.TaskGroup() as tasks:
+        tasks.create_task(consume(stream))
+        tasks.create_task(consume(stream))
+
+
+async def returns_an_entry(stream):
+    def read(key):
+        total = carried[key]
+        return total  # noqa: RET504
+
+    async for key in stream:
+        computed[key] = read(key)
+
+
+async def yields_an_entry(stream):
+    def read(key):
+        yield carried[key]
+
+    async for key in stream:
+        computed[key] = sum(read(key))
+
+
+async def passes_an_entry(stream):
+    def store(key, total):
+        computed[key] = total
+
+    async for key in stream:
+        yield store(key, carried[key])
+
+
+async def passes_a_kept_table(stream):
+    def move(table, key):
+        carried[key] = table.pop(carried[key])
+
+    async for key in stream:
+        move(computed, key)
+
+
+async def passes_a_list_that_is_stored(stream):
+    def move(items, key):
+        carried[key] = items.pop(carried[key])
+
+    async for key, amounts in stream.items():
+        move(amounts, key)
+        computed[key] = amounts
+
+
+async def assigns_a_shared_variable(stream):
+    def read(key):
+        nonlocal total
+        total = carried[key]
+
+    async for key in stream:
+        total = 0
+        read(key)
+        computed[key] = total
+
+
+async def reads_a_shared_variable(stream):
+    total = 0
+
+    def store(key):
+        computed[key] = total
+
+    async for key in stream:
+        total = carried[key]
+        store(key)
+
+
+async def assigns_a_global_of_a_local_name(stream):
+    def read(key):
+        global last_total  # noqa: PLW0603
+        last_total = carried[key]
+
+    async for key in stream:
+        last_total = 0
+        read(key)
+        yield last_total
+
+
+async def hides_the_table(stream):
+    def copy(carried, key):
+        carried[key] += 1
+
+    async for key in stream:
+        carried[key] += 1
+        copy(computed, key)
+
+
+async def hands_out_a_function(stream):
+    def note(key):
+        carried[key] += 1
+
+    stream.add_processor(note)
+    async for key in stream:
+        computed[key] += 1
+
+
 @pytest.fixture
 def agents(monkeypatch):
     app = onceflow.App("shop", broker="onceflow://127.0.0.1:1")
@@ -189,13 +299,20 @@ def agents(monkeypatch):
     functions += [pops_in_a_branch, pops_in_a_conditional, pops_in_a_function]
     functions += [pops_from_a_kept_entry, pops_from_a_list_that_is_stored]
     functions += [assigns_while_writing, also_reads_in_a_function]
+    functions += [reports_in_tasks, returns_an_entry, yields_an_entry, passes_an_entry]
+    functions += [passes_a_kept_table, passes_a_list_that_is_stored, assigns_a_shared_variable]
+    functions += [reads_a_shared_variable, assigns_a_global_of_a_local_name, hides_the_table]
+    functions += [hands_out_a_function]
     return {e.__name__: app.agent(app.topic("in"), name=e.__name__)(e) for e in functions}
 
 
 @pytest.mark.parametrize(
     ("is_sender", "harmless"),
     [
-        (False, {"reports", "builds_values", "writes_back", "reuses_a_variable"}),
+        (
+            False,
+            {"reports", "reports_in_tasks", "builds_values", "writes_back", "reuses_a_variable"},
+        ),
         (True, {"writes_back", "reuses_a_variable"}),
     ],
 )
