@@ -34,9 +34,11 @@ Internal:
 from __future__ import annotations
 
 from importlib import import_module
-from typing import TYPE_CHECKING, Any
 
+TYPE_CHECKING = False  # Importing `typing` would delay `entry_point.main`.
 if TYPE_CHECKING:
+    from typing import Any
+
     from onceflow.columns.record_batch import RecordBatch
     from onceflow.engine.adapter.agent import Agent
     from onceflow.engine.adapter.app import App

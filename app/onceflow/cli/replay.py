@@ -346,7 +346,7 @@ def run_cli_in_subprocess(arguments: list[str]) -> bytes:
 
     A subprocess is needed because an application can start only once per process.
     """
-    code = "from onceflow.cli import main; main()"
+    code = "from onceflow.entry_point import main; main()"
     command = [sys.executable, "-c", code, *arguments]
     done = subprocess.run(command, stdout=subprocess.PIPE, check=False)
     if done.returncode > 1:  # the subprocess has printed the error

@@ -1,4 +1,4 @@
-"""SIGTERM ends a command at any time of its start.
+"""SIGTERM and Ctrl-C end a command at any time of its start.
 
 A PID namespace needs privileges, so the program only claims to be process 1. The exit code shows
 whether a handler took the signal (143), which is all that the real process 1 can rely on.
@@ -7,6 +7,8 @@ whether a handler took the signal (143), which is all that the real process 1 ca
 import signal
 import subprocess
 import sys
+import tomllib
+from pathlib import Path
 
 import pytest
 
@@ -41,3 +43,24 @@ def test_sigterm_ends_a_command(when, pid, code, tmp_path):
     (tmp_path / "program.py").write_text(PROGRAM)
     command = [sys.executable, tmp_path / "program.py", when, str(pid)]
     assert subprocess.run(command, check=False).returncode == code
+
+
+INTERRUPTED = """
+import signal, sys
+from importlib import import_module
+
+def press_ctrl_c(event, arguments):
+    if event == "import" and arguments[0].partition(".")[0] not in {"onceflow", "__future__"}:
+        signal.raise_signal(signal.SIGINT)
+
+signal.signal(signal.SIGINT, signal.default_int_handler)
+sys.addaudithook(press_ctrl_c)
+getattr(import_module(sys.argv[1]), sys.argv[2])()
+"""
+
+
+def test_ctrl_c_during_the_first_import_of_a_library_is_quiet():
+    project = tomllib.loads((Path(__file__).parents[3] / "pyproject.toml").read_text())["project"]
+    command = [sys.executable, "-c", INTERRUPTED, *project["scripts"]["onceflow"].split(":")]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert (done.returncode, done.stderr) == (130, "")
