@@ -219,7 +219,12 @@ class _DataLossCheckFactory:
             for name, check_field in fields:
                 # fastavro decides which fields may be missing.
                 if name in value:
-                    check_field(value[name])
+                    try:
+                        check_field(value[name])
+                    except (ValueError, TypeError) as error:
+                        if name != WRAPPER_NAME:
+                            error.args = (f"{error} on field {name}",)  # as fastavro words it
+                        raise
 
         # A record may contain others of its type.
         self._records[schema["name"]] = check_record_fields
@@ -477,6 +482,40 @@ def _get_branch_name(branch: Any) -> str:
     return str(branch["name"] if branch["type"] in _NAMED else branch["type"])
 
 
+def _reject_unknown_symbols(
+    schema: Any, named: Mapping[str, Any], value: Any, path: str = ""
+) -> None:
+    """Raise `ValueError` for a part that is no symbol of its enum. fastavro names neither."""
+    if isinstance(schema, list):
+        branches = [each for each in cast("list[Any]", schema) if each != "null"]
+        # A tuple names its branch.
+        if len(branches) == 1 and not isinstance(value, tuple | None):
+            _reject_unknown_symbols(branches[0], named, value, path)
+        return
+    found, kind = _resolve_named_type(schema, named)
+    members = cast("Mapping[str, Any]", value) if isinstance(value, Mapping) else _EMPTY_RECORD
+    parts: list[tuple[Any, Any, str]] = []
+    if kind == "enum" and value not in found["symbols"]:
+        place = f" in the field {path.removeprefix('.')}" if path else ""
+        raise ValueError(
+            f"{value!r:.200}{place} is not a symbol of the enum {found['name']}, which has "
+            f"{', '.join(found['symbols']):.200}"
+        )
+    if kind in RECORD_TYPES:
+        parts = [
+            (field["type"], members[name], path if name == WRAPPER_NAME else f"{path}.{name}")
+            for field in found["fields"]
+            if (name := field["name"]) in members
+        ]
+    elif kind == "map":
+        parts = [(found["values"], each, f"{path}[{name!r}]") for name, each in members.items()]
+    elif kind == "array" and isinstance(value, list | tuple):
+        items = enumerate(cast("Sequence[Any]", value))
+        parts = [(found["items"], each, f"{path}[{index}]") for index, each in items]
+    for part_schema, part, part_path in parts:
+        _reject_unknown_symbols(part_schema, named, part, part_path)
+
+
 def create_avro_writer(
     prefix: bytes, schema: SchemaDefinition, model: ModelDescription | None
 ) -> tuple[Callable[[Any], bytes], SerializerInputTypes]:
@@ -510,6 +549,7 @@ def create_avro_writer(
         try:
             return encode(value if choose is None else choose(value))
         except ValueError as error:
+            _reject_unknown_symbols(parsed, named, value)
             if UNION_TYPE not in str(error):
                 raise
         # Outside of a union, fastavro takes a record's type name for an unknown field. The selector

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import time
 from datetime import UTC, date, datetime, timedelta, timezone
 from decimal import Decimal
@@ -175,6 +176,35 @@ def test_a_value_that_would_come_back_as_another_is_rejected(kind, value, why):
     ours = OnceflowSerde("AVRO", json.dumps(record("R", ("a", kind))))
     with pytest.raises(ValueError, match=why):
         ours.write({"a": value})
+
+
+CURRENCY = {"type": "enum", "name": "Currency", "symbols": ["EUR", "USD"]}
+MONEY = record("Money", ("currency", CURRENCY))
+
+
+@pytest.mark.parametrize(
+    ("schema", "value", "named"),
+    [
+        (CURRENCY, "GBP", "'GBP' is not a symbol of the enum Currency, which has EUR, USD"),
+        (MONEY, {"currency": None}, "None in the field currency is"),
+        (
+            record("R", ("a", {"type": "array", "items": MONEY})),
+            {"a": [{"currency": "EUR"}, {"currency": "GBP"}]},
+            "'GBP' in the field a[1].currency is",
+        ),
+        (
+            record(
+                "R", ("a", ["null", MONEY]), ("b", ["null", {"type": "map", "values": "Money"}])
+            ),
+            {"a": None, "b": {"k": {"currency": "GBP"}}},
+            "'GBP' in the field b['k'].currency is",
+        ),
+        (record("R", ("a", "long")), {"a": 5.7}, "5.7 is not an integer on field a"),
+    ],
+)
+def test_a_rejected_value_is_named_with_its_field(schema, value, named):
+    with pytest.raises(ValueError, match=re.escape(named)):
+        OnceflowSerde("AVRO", json.dumps(schema)).write(value)
 
 
 OPENED = record("Opened", ("id", "int"), namespace="bank")
