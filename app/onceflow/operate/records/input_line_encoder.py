@@ -28,12 +28,7 @@ from onceflow.operate.records.input_line_reader import (
     build_line_error,
     encode_line_key,
 )
-from onceflow.operate.records.input_splitting import (
-    INVALID_JSON_REMEDY,
-    JSON_START,
-    ArrayMeaning,
-    InputLayout,
-)
+from onceflow.operate.records.input_splitting import JSON_START, ArrayMeaning, InputLayout
 from onceflow.operate.records.json_records import ParsedJsonRecord, parse_json_record_line
 from onceflow.serialization.json_parsing import read_json
 from onceflow.serialization.topics.json_codec import is_json_serializer
@@ -96,6 +91,7 @@ class LineToRecordEncoder:
             is_by_line=is_by_line,
             is_json=self._needs_json and not is_by_line,
             arrays=ArrayMeaning.RECORDS if has_fields else _find_array_meaning(value_type),
+            is_parsed=has_fields or has_schema,
         )
 
     async def encode_line(self, line: InputLine) -> EncodedLineRecord:
@@ -164,9 +160,11 @@ class LineToRecordEncoder:
             raise self._first_non_json
 
     def _build_non_json_error(self, line: InputLine, value: str, error: ValueError) -> ConfigError:
-        remedy = INVALID_JSON_REMEDY
+        remedy = self.layout.advise_on_invalid_json(value)
         if self._line_format.separator is None and (before := _KEY_BEFORE_JSON.match(value)):
             remedy += f". If it starts with a key, add --key-separator {before[1]!r}"
+            if self._line_format.fields.has_fields:
+                remedy += " in place of --key and --time"
         cause = getattr(error, "msg", error)  # Its own line number is always 1.
         return build_line_error(line, f"is not valid JSON: {cause}", remedy)
 

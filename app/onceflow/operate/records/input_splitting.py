@@ -23,8 +23,6 @@ from onceflow.operate.records.input_line_reader import (
     build_line_error,
 )
 
-INVALID_JSON_REMEDY: Final = "Correct the input, or add --verbatim to take each line as it is"
-
 JSON_START: Final = re.compile(
     r'[ \t\ufeff]*(?:\{[ \t]*(?:["}]|$)|\[[\[ \t]*(?:[{"]|[-\d.]+,|\]?$))', re.MULTILINE
 )
@@ -67,11 +65,23 @@ class InputLayout(NamedTuple):
     Fields:
         is_by_line: whether each line is a record, whatever it contains.
         is_json: whether the values must be JSON.
+        is_parsed: whether fields are read from the values, which --verbatim does not prevent.
     """
 
     is_by_line: bool = False
     is_json: bool = False
     arrays: ArrayMeaning = ArrayMeaning.UNKNOWN
+    is_parsed: bool = False
+
+    def advise_on_invalid_json(self, text: str) -> str:
+        """Return the remedy for ``text``, which is a line or a part of it."""
+        if r'\\"' in text:
+            return (
+                "If PostgreSQL's COPY has doubled the backslashes, export the rows with psql -At "
+                "-c 'SELECT ...' instead. Otherwise correct the line"
+            )
+        remedy = "Correct the line, or remove it if it is a title or a comment"
+        return remedy if self.is_parsed else f"{remedy}. To use it as a record, add --verbatim"
 
 
 def split_input(read: Callable[[int], bytes], layout: InputLayout) -> Iterator[list[InputLine]]:
@@ -190,12 +200,14 @@ class _InputSplitter:
                 self._add((yield from self._take_value()))
             gap = yield from self._peek(_NEXT_IN_LINE)
             if gap and gap[1] != "\n" and ("\t" in gap[0] or gap[1] not in "{["):
-                raise build_line_error(
-                    self._locate(self._at),
-                    f"has {gap[0]!r} after its JSON",
-                    "Add --key-separator if that JSON is the key. Otherwise put only spaces or "
-                    "line breaks between records, or add --verbatim to take each line as it is",
+                remedy = (
+                    "Add --key-separator if that JSON is the key, in place of any --key or --time. "
+                    "Otherwise put only spaces or line breaks between records"
                 )
+                if not self._layout.is_parsed:
+                    remedy += ", or add --verbatim to take each line as it is"
+                why = f"has {gap[0]!r} after its JSON"
+                raise build_line_error(self._locate(self._at), why, remedy)
             following = yield from self._skip_to(_NEXT_IN_LINE)
 
     def _is_array_of_records(self) -> _Reading[bool]:
@@ -262,7 +274,8 @@ class _InputSplitter:
         cause = cause.removesuffix(" at").removesuffix(" starting")
         if line.number != self._line_number:
             cause += f", in the record that starts in line {self._line_number}"
-        return build_line_error(line, f"is not valid JSON: {cause}", INVALID_JSON_REMEDY)
+        remedy = self._layout.advise_on_invalid_json(line.text)
+        return build_line_error(line, f"is not valid JSON: {cause}", remedy)
 
 
 def _build_ambiguous_array_error(start: InputLine, other_line: int) -> ConfigError:

@@ -184,3 +184,15 @@ async def test_a_number_becomes_a_key_as_it_is_written(topic, digits):
 def test_a_time_may_have_trailing_zeros():
     line = InputLine(1, '{"at": 1700000000.50}')
     assert KeyTimeExtractor(None, "at").extract(line) == (None, 1700000000.5)
+
+
+@pytest.mark.parametrize("key", [None, "c"])
+async def test_verbatim_is_advised_only_where_it_takes_the_line(key):
+    with pytest.raises(ConfigError, match="remove it if it is a title") as refused:
+        await writer(key=key).encode_line(InputLine(1, "Orders of Monday"))
+    assert ("--verbatim" in str(refused.value)) == (key is None)
+
+
+async def test_the_doubled_backslashes_of_copy_are_named():
+    with pytest.raises(ConfigError, match="psql -At"):
+        await writer().encode_line(InputLine(1, r'{"s":"say \\"hi\\""}'))
