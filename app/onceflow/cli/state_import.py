@@ -126,8 +126,8 @@ class ImportCliOptions:
             "--dialect",
             None,
             "The quotes and escapes of delimited text. 'text' is for PostgreSQL's COPY, mysql "
-            "--batch and INTO OUTFILE, and 'mysql-csv' for INTO OUTFILE with ENCLOSED BY. Default: "
-            "'csv', unless a backslash may be an escape.",
+            "--batch and INTO OUTFILE, also if their rows are JSON, and 'mysql-csv' for INTO "
+            "OUTFILE with ENCLOSED BY. Default: 'csv', unless a backslash may be an escape.",
         ),
     ] = None
     bytes_format: Annotated[

@@ -576,7 +576,8 @@ class DiagnosticKind(StrEnum):
         "table_keys_changed",
         Severity.SUSPICION,
         "Restore the topic's previous ``key_type``, or convert the key before using it, as in "
-        "``totals[key.encode()]``. To start with an empty table, give it a new name.",
+        "``totals[key.encode()]``. If the entries were imported, import them again with the right "
+        "``--type`` and ``--existing replace``. To start with an empty table, give it a new name.",
     )
     """The program writes keys of a different type than the keys already in the table. So it creates
     new entries instead of finding the existing ones. ``written`` shows one of the new keys, and

@@ -239,6 +239,32 @@ def import_of_respelled_keys(shop):
 
 
 @follows()
+def import_of_text_keys_as_numbers(shop):
+    def declare(app):
+        table = app.Table("balance", default=int, partitions=1)
+
+        @app.agent(app.topic("single", value_serializer="json"))
+        async def book(stream):
+            async for payment in stream.group_by(
+                lambda each: each["account"], name="a", partitions=1
+            ):
+                table[payment["account"]] += 1
+
+    shop.deploy(declare)
+    shop.kafka.create_topic("single", 1, {})
+    for account in ("007", "17"):
+        shop.kafka.append("single", None, json.dumps({"account": account}).encode())
+    for lost in ({7: 1, 17: 1}, {17: 1}):
+        error = shop.run(f"{export(shop, lost)} --to kept --type card=int", 2)
+        assert "the type str" in error, error
+    assert "b'007' is not" in shop.run(f"{export(shop, {7: 1})} --to kept --type card=str", 2)
+    command = f"{export(shop, {'007': 1, '17': 1})} --to kept"
+    shop.run(f"{command} --type card=int --record-key same")
+    shop.run(f"{command} --type card=str --existing replace")
+    assert {key for _, key in read_entries(shop)} == {b'"007"', b'"17"'}
+
+
+@follows()
 def merge_of_respelled_keys(shop):
     shop.run(f"{export(shop, {'007': 1})} {JAVA}")
     merge = f"{JAVA} --existing merge"

@@ -89,7 +89,11 @@ def _get_only(kinds: Sequence[Any]) -> Any:
 
 
 class EntryBuilder:
-    """Builds the key and the stored value of each row. A bad row raises any exception."""
+    """Builds the key and the stored value of each row. A bad row raises any exception.
+
+    Attributes:
+        has_known_key_type: Whether the keys have the type that the application shows.
+    """
 
     def __init__(
         self,
@@ -112,14 +116,16 @@ class EntryBuilder:
         self._has_fields = any(
             "=" in each or normalize_name(each) in self._field_names for each in columns.values
         )
-        typed = {*map(normalize_name, columns.types)}
+        typed = {normalize_name(name): kind for name, kind in columns.types.items()}
+        self.has_known_key_type = True
         for name, kind in zip(columns.keys, self._key_types, strict=True):
+            self.has_known_key_type &= typed.get(normalize_name(name), kind) == kind
             if kind is Any and normalize_name(name) not in typed:
                 raise ConfigError(
                     f"The type of the keys of {table.name} is unknown, and '17', b'17' and 17 are "
                     f"different keys. Nothing was changed. Add --type '{name}=TYPE' with the type "
-                    "that the agents use, such as str or int. The record keys of a topic without "
-                    "key_type= are bytes."
+                    "that the agents use: str for text, even if it has only digits, or int for "
+                    "numbers. The record keys of a topic without key_type= are bytes."
                 )
         if columns.time is not None and table.kind.ttl_ms is None:
             raise ConfigError(f"{table.name} has no TTL. Nothing was changed. Remove --time.")

@@ -25,7 +25,7 @@ from onceflow.errors import ConfigError
 from onceflow.operate.records.input_line_reader import INVALID_BYTE_MARK, MARK_INVALID_BYTES
 from onceflow.operate.state_import.cells import Row, RowError
 from onceflow.operate.state_import.csv_rows import TITLE_LINES_MAX, CsvRows
-from onceflow.operate.state_import.dialects import LINE_CHARACTERS_MAX, Dialect
+from onceflow.operate.state_import.dialects import LINE_CHARACTERS_MAX, Dialect, RecordReader
 from onceflow.operate.state_import.directory_parts import Part, iter_parts
 from onceflow.operate.state_import.parquet_rows import read_parquet_rows
 from onceflow.operate.state_import.scalar_parsing import CellFormat
@@ -139,7 +139,7 @@ class RowFile:
         read_lines = partial(_read_lines, path, _choose_encoding(head, options.encoding))
         start = "".join(line for _, line in islice(read_lines(), TITLE_LINES_MAX)).lstrip()
         if not start or (start.startswith(("{", "[")) and not options.columns):
-            return _OpenPart("line", "", _read_json_lines(read_lines()))
+            return _OpenPart("line", "", _read_json_lines(read_lines(), options.dialect))
         rows = CsvRows(read_lines, self._key_column, options.columns, options.dialect, self._form)
         return _OpenPart("line", rows.delimiter, rows)
 
@@ -186,15 +186,30 @@ def _read_lines(path: Path, encoding: str) -> Iterator[tuple[int, str]]:
             yield number, line.removeprefix("\ufeff")  # Concatenated files have several marks.
 
 
-def _read_json_lines(lines: Iterator[tuple[int, str]]) -> Iterator[tuple[int, Row]]:
+def _unescape_lines(lines: Iterator[tuple[int, str]]) -> Iterator[tuple[int, str]]:
+    """Yield the only column of an export in the dialect ``text``."""
+    for number, cells, _ in RecordReader(lines, "text", "\t", "\n"):
+        if len(cells) > 1 or cells[0] is None:
+            raise RowError(number, "the row is not one JSON object; export only that column")
+        yield number, cells[0]
+
+
+def _read_json_lines(
+    lines: Iterator[tuple[int, str]], dialect: Dialect | None
+) -> Iterator[tuple[int, Row]]:
     advice = "write one JSON object per line, for example with jq -c '.[]' for an array"
-    for number, line in lines:
+    for number, line in _unescape_lines(lines) if dialect == "text" else lines:
         if not line.strip():
             continue
         try:
             row = read_json_keeping_digits(line.strip())
         except ValueError as error:
             cause = getattr(error, "msg", error)  # Its own line number is always 1.
+            if dialect != "text" and r'\\"' in line:
+                advice = (
+                    "PostgreSQL's COPY and mysql --batch double each backslash; if one of them "
+                    "wrote the file, add --dialect text"
+                )
             raise RowError(number, f"invalid JSON ({cause}); {advice}") from error
         if not isinstance(row, dict):
             raise RowError(number, f"this is not a JSON object; {advice}")

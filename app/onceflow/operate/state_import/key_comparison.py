@@ -45,16 +45,20 @@ class KeyComparison:
             for key in source:
                 self._by_loose_form.setdefault(_loosen(key), set()).add(key)
 
-    def add_decoded(self, key: Any) -> None:
-        """Note an imported key that agents may build from any source, or from several."""
+    def add_decoded(self, key: Any, *, has_known_type: bool = True) -> None:
+        """Note an imported key that agents may build from any source, or from several.
+
+        ``has_known_type`` says that the application shows the key's type, and not only the user.
+        """
         if not self._by_loose_form:
             return
-        # An agent gets the same number from any of its spellings.
-        self.add(spell_key(key), has_form=not isinstance(key, Number | UUID | date))
+        # An agent that is known to use numbers gets the same one from any of its spellings.
+        is_parsed = has_known_type and isinstance(key, Number | UUID | date)
+        self.add(spell_key(key), has_form=not is_parsed)
         if not isinstance(key, str):
             parts = cast("Any", key) if isinstance(key, tuple) else _get_members(key).values()
             for part in parts:
-                self.add_decoded(part)
+                self.add_decoded(part, has_known_type=has_known_type)
 
     def add(self, key: bytes, *, has_form: bool = True) -> None:
         """Note an imported key. Unless it ``has_form``, all its spellings match."""

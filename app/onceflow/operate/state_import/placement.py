@@ -163,6 +163,7 @@ class InputPlacement:
     """Places keys as the producers of one input do. Creating it does blocking I/O.
 
     ``stored`` has the partitions and keys of some entries that stay in the table.
+    ``has_known_type`` says that the application shows the keys' type, and not only ``--type``.
     """
 
     def __init__(
@@ -173,8 +174,13 @@ class InputPlacement:
         options: PlacementOptions,
         state: StoppedAppState,
         stored: Sequence[tuple[int, Any]],
+        *,
+        has_known_type: bool,
     ) -> None:
         self.topic = source.name
+        self._has_known_type = has_known_type
+        self._used_keys: dict[bytes, Any] = {}
+        """The keys that agents get with the newest records, by their spelling."""
         self._source, self._count, self._options = source, count, options
         schemas = source.channel.codecs.schemas
         self._has_schema = schemas is not None and schemas.keys is not None
@@ -189,8 +195,8 @@ class InputPlacement:
         keys = {each.key for each in records if each.key is not None}
         fields: list[set[bytes]] = []
         if (count == 1 or source.is_grouped) and not options.is_confirmed:
-            computed, fields = self._sample_contents(runtime, state)
-            keys |= computed
+            self._used_keys, fields = self._sample_contents(runtime, state)
+            keys |= self._used_keys.keys()
         self._has_record_keys = bool(keys)
         # With one partition, a table need not have the keys of its records.
         self._uses_fields = count == 1 or not keys
@@ -199,18 +205,18 @@ class InputPlacement:
 
     def _sample_contents(
         self, runtime: EngineRuntime, state: StoppedAppState
-    ) -> tuple[set[bytes], list[set[bytes]]]:
+    ) -> tuple[dict[bytes, Any], list[set[bytes]]]:
         """Return the newest records' keys behind any ``group_by``, and their fields."""
         load_key = self._source.load_key
         spell = spell_key if self._count == 1 else self._encode
-        keys: set[bytes] = set()
+        keys: dict[bytes, Any] = {}
         fields: dict[object, set[bytes]] = {}
         for origin in self._source.origins or [self._source]:
             for key, value in _sample_decoded(runtime, origin, state):
                 used = key if load_key is None else _call_key_function(load_key, value)
                 if used is not None:
                     with suppress(TypeError, ValueError):  # The agent would fail too.
-                        keys.add(spell(used))
+                        keys[spell(used)] = used
                 for path, spelled in iter_fields({"key": key, "value": value}, ()):
                     if path in fields or len(fields) < _FIELDS_MAX:
                         fields.setdefault(path, set()).add(spelled)
@@ -220,7 +226,7 @@ class InputPlacement:
         """Return the partition of a table key."""
         raw = self._encode(key)
         if self._uses_fields:
-            self._with_records.add_decoded(key)
+            self._with_records.add_decoded(key, has_known_type=self._has_known_type)
         else:
             self._with_records.add(raw)
         if isinstance(key, str | bytes):
@@ -241,6 +247,8 @@ class InputPlacement:
             return
         subject = f"record keys of {self.topic}"
         keys, matched, respelled = self.agreement
+        if self._source.is_grouped and not self._has_known_type:
+            self._check_type_matches(example, [*matched, *respelled])
         if not respelled and (respelled := self._with_entries.find_closest().respelled):
             subject = "table's keys"
         if respelled:
@@ -261,6 +269,18 @@ class InputPlacement:
             "other keys than their entries, add --record-key MODULE:FUNCTION. If these are simply "
             f"different entries, add --record-key same. {_SEE}"
         )
+
+    def _check_type_matches(self, example: Any, similar: Iterable[bytes]) -> None:
+        """Raise `ConfigError` if ``group_by`` gives text for imported numbers, or the reverse."""
+        used = [self._used_keys[each] for each in sorted(similar) if each in self._used_keys]
+        other = {str: int, int: str}.get(example.__class__)
+        if other and used and all(each.__class__ is other for each in used):
+            raise ConfigError(
+                f"group_by() gives keys such as {used[0]!r:.80}, but the imported keys would be "
+                f"like {example!r:.80}. Nothing was changed. Give the key the type "
+                f"{other.__name__} with --type, or add --record-key same if the agents convert "
+                f"it. {_SEE}"
+            )
 
     def _encode(self, key: Any) -> bytes:
         if self._count == 1:

@@ -135,7 +135,15 @@ class TableImport:
         with open_row_file(request.file, request.columns.keys[0], request.cells) as file:
             build = EntryBuilder(self._table, types, request.columns, request.cells, file.delimiter)
             self.placements = [
-                InputPlacement(self._runtime, each, self._count, request.placement, state, staying)
+                InputPlacement(
+                    self._runtime,
+                    each,
+                    self._count,
+                    request.placement,
+                    state,
+                    staying,
+                    has_known_type=build.has_known_key_type,
+                )
                 for each in self._inputs
             ]
             self.staged = StagedEntries(self._scratch, codec, file, self._count)

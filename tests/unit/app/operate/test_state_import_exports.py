@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import csv
 import io
+import json
 import os
 import random
 import shutil
@@ -248,3 +249,11 @@ def test_any_file_gives_rows_or_a_message(tmp_path):
             assert all([*row] == ["id", "v"] for _, row in file.read_rows(bool))
             count += 1
     assert count > 20
+
+
+def test_json_lines_from_copy_need_the_dialect_text(read):
+    rows = (json.dumps({"id": key, "note": note}) for key, note in NOTES.items())
+    copied = "\n".join(rows).replace("\\", "\\\\")
+    assert read(copied, file={"dialect": "text"}) == NOTES
+    with pytest.raises(ConfigError, match=r"line 2: invalid JSON.*add --dialect text"):
+        read(copied)

@@ -59,3 +59,10 @@ def test_a_key_that_agents_build_matches_the_fields_of_its_parts():
     assert compare(["shop"], [("eu", "007")], ["eu"], ["007"]).matched
     assert compare(["shop"], [("eu", "7"), ("eu", "8")], ["eu"], ["007", "008"]).respelled
     assert compare(["007"], [7])[1:] == ({b"007"}, {})
+
+
+@pytest.mark.parametrize("key", [7, ("eu", 7)])
+def test_a_type_that_only_the_user_names_does_not_excuse_another_form(key):
+    comparison = KeyComparison(set(), [{b"007"}])
+    comparison.add_decoded(key, has_known_type=False)
+    assert comparison.find_closest().respelled == {b"007": b"7"}
