@@ -1,9 +1,11 @@
-"""A position that a query returns is always accepted, and never gives an older value."""
+"""A query accepts the position of a response or a record, and never gives an older value."""
 
 from __future__ import annotations
 
+import asyncio
 from functools import partial
 
+import faust
 import pytest
 
 from onceflow.engine.runtime.runtime import get_runtime
@@ -15,7 +17,7 @@ from onceflow.simulation.runner import (
     temporary_run_directory,
 )
 from onceflow.simulation.simulation import Simulation
-from simulation.advice.shop import Shop
+from simulation.advice.shop import Shop, get_record_key, topic
 from simulation.topic_patterns import JOIN_S, RESET, balances
 
 TENANTS = [f"pay.{'tenant' * 30}{number}" for number in range(8)]
@@ -115,7 +117,8 @@ def deleted_and_recreated(shop):
             shop.kafka.create_topic(name, 1)
         shop.kafka.append(name, b"ann", b"1")
         assert look_up(worker, f"{name}:0:0", wait=25).value == value, "it waits for the record"
-    assert look_up(worker, "pay.de:0:1") == look_up(worker, "pay.de:1:0") == 503
+    assert look_up(worker, "pay.de:0:1") == 503
+    assert look_up(worker, "pay.de:1:0") == look_up(worker, "pay.de:-1:0") == 400
     assert look_up(worker, "misspelled:0:0") == 400
 
 
@@ -148,7 +151,137 @@ def named_topics_change(shop):
     assert look_up(worker, after).value == 1
 
 
+def write_and_read(shop, name, total, cents=1):
+    """A query with the position of a new record must include it."""
+    number, offset = shop.kafka.append(name, b"ann", b"%d" % cents)
+    found = look_up(shop.worker, f"{name}:{number}:{offset}", wait=25)
+    assert getattr(found, "value", found) == total, (found, total)
+    return found
+
+
+def forwarded_topic(shop):
+    prepare(shop, "pay.de")
+    write_and_read(shop, "pay.de", 1)
+    shop.kafka.create_topic("pay.fr", 3)
+    for total in (2, 3, 4):
+        write_and_read(shop, "pay.fr", total)
+    assert look_up(shop.worker, "pay.fr:3:0") == 400
+
+
+def indirect(app, way, delay_s=0.0):  # noqa: C901 - one program for each way
+    """Add up the payments, which reach the table through other topics."""
+    balance, source = app.Table("balance", default=int), topic(app, "pay")
+    checked, approved = topic(app, "checked"), topic(app, "approved")
+
+    async def book(stream):
+        async for key, cents in stream.items():
+            await asyncio.sleep(delay_s)
+            balance[key] += cents
+
+    async def regroup(stream):
+        async for key, cents in stream.group_by(get_record_key, name="card").items():
+            balance[key] += cents
+
+    async def check(stream):
+        async for key, cents in stream.items():
+            await checked.send(key=key, value=cents)
+
+    async def approve(stream):
+        async for key, cents in stream.items():
+            await approved.send(key=key, value=cents)
+
+    async def book_pairs(stream):
+        async for key, (cents, _) in stream.items():
+            balance[key] += cents
+
+    match way:
+        case "app.group_by":
+            app.agent(app.group_by(source, get_record_key, name="card"))(book)
+        case "sorted":
+            app.agent(app.group_by(source, get_record_key, name="card"), order="time")(book)
+        case "stream.group_by":
+            app.agent(source)(regroup)
+        case "deduplicate":
+            unique = app.deduplicate(source, key=get_record_offset, within=60, name="once")
+            app.agent(unique)(book)
+        case "key order":
+            app.agent(source, concurrency=4, in_order="key")(book)
+        case "sends":
+            app.agent(source)(check)
+            app.agent(checked)(approve)
+            app.agent(approved)(book)
+        case "join" | "foreign key":
+            left, right = app.Table("left").follow(source), app.Table("right").follow(checked)
+            by = {"by": str} if way == "foreign key" else {}
+            app.agent(left.join(right, how="left", **by))(book_pairs)
+
+
+def get_record_offset(_value):
+    return str(faust.current_event().message.offset)
+
+
+def start_indirect(shop, way, **options):
+    for name in ("pay", "checked", "approved"):
+        shop.kafka.create_topic(name, 2)
+    shop.deploy(partial(indirect, way=way, **options))
+    return shop.start()
+
+
+def through_other_topics(shop, way):
+    worker = start_indirect(shop, way)
+    for cents, total in ((1, 1), (2, 3), (3, 6)):
+        found = write_and_read(shop, "pay", total, cents)
+        assert look_up(worker, found.after, wait=0).value == total
+    assert look_up(shop.worker, "pay:2:0") == 400
+    if way == "foreign key":
+        assert look_up(shop.worker, "checked:0:0") == 400
+
+
+def steady_lag(shop):
+    """Retries get a result, and a returned position does not wait for the lag."""
+    worker = start_indirect(shop, "sends", delay_s=0.5)
+    pay(shop, "pay", 19)
+    after = "pay:{}:{}".format(*shop.kafka.append("pay", b"ann", b"1"))
+    assert look_up(worker, after, wait=1) == 503
+    assert look_up(worker, look_up(worker).after, wait=0).value < 20
+    for _ in range(10):
+        pay(shop, "pay", 6)
+        found = look_up(worker, after, wait=1)
+    assert found.value >= 20
+
+
+def slow_reader(shop):
+    """An agent that only reads the table delays no query."""
+
+    def declare(app):
+        balance, totals = app.Table("balance", default=int), topic(app, "totals")
+
+        @app.agent(topic(app, "payments"))
+        async def book(stream):
+            async for key, cents in stream.items():
+                balance[key] += cents
+                await topic(app, "deposits").send(key=key, value=cents)
+
+        @app.agent(topic(app, "deposits"), order="arrival")
+        async def report(stream):
+            async for key, cents in stream.items():
+                await asyncio.sleep(0.5)
+                if key in balance:
+                    await totals.send(key=key, value=cents)
+
+    shop.deploy(declare)
+    worker = shop.start()
+    pay(shop, "payments", 20)
+    first = shop.kafka.records("payments")[0]
+    assert look_up(worker, f"payments:{first.partition}:0", wait=0).value == 20
+
+
+WAYS = ["app.group_by", "sorted", "stream.group_by", "deduplicate", "key order", "sends"]
 SCENARIOS = {
+    **{way: partial(through_other_topics, way=way) for way in (*WAYS, "join", "foreign key")},
+    "forwarded": forwarded_topic,
+    "lag": steady_lag,
+    "reader": slow_reader,
     "pattern": many_topics,
     "list": partial(many_topics, names=TENANTS),
     "deleted": deleted_and_recreated,

@@ -334,6 +334,14 @@ class Dataflow:
         sources = {topic: each.topics for topic, each in self.sources.items()}
         return find_transitive_closure(topics, sources, self.origins)
 
+    def map_next_topics(self, ends: Iterable[str]) -> dict[str, frozenset[str]]:
+        """Map each topic to those that its records pass next on their way to one of ``ends``."""
+        found = defaultdict[str, set[str]](set)
+        for topic in find_transitive_closure(ends, self._senders, self.origins):
+            for source in (*self._senders.get(topic, ()), *self.origins.get(topic, ())):
+                found[source].add(topic)
+        return {source: frozenset(topics) for source, topics in found.items()}
+
     @cached_property
     def links(self) -> frozenset[WatermarkLink]:
         """Everything that event-time tables wait for, other than through repartitions."""

@@ -8,6 +8,10 @@ records have left. Such a position is *inconclusive*.
 A query with an inconclusive position waits for the records that still exist, and then runs as a
 strong read without a position. A strong read includes every earlier commit, and thus whatever an
 earlier response has shown. The URL with which it is forwarded is short, and names no topic.
+
+A client's own record may reach the table through other topics; see `indirect_effects`. A response
+has not shown such effects, so its position must not wait for them. It therefore marks the items
+concerned by repeating their partition with the offset -1, which demands nothing else.
 """
 
 from __future__ import annotations
@@ -15,12 +19,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
+from itertools import pairwise
 from typing import TYPE_CHECKING, Final
 
 from onceflow.engine.metadata import kinds
 from onceflow.engine.metadata.first_topic_ids import OTHER_TOPICS
 from onceflow.errors import Unanswered
-from onceflow.http.query_api import InputPosition
+from onceflow.http.query_api import InputPosition, StateQuery
 from onceflow.ids import LEADER_SUFFIX, Partition, is_same_topic
 
 if TYPE_CHECKING:
@@ -29,6 +34,7 @@ if TYPE_CHECKING:
     from onceflow.engine.context.worker_context import WorkerContext
     from onceflow.engine.execution.commit_event_queue import CommitEventInbox, EpochEnded
     from onceflow.engine.queries.commit_marker_reader import CommitMarkerReader
+    from onceflow.engine.queries.indirect_effects import IndirectEffects
 
 CONCLUSIVE_CHARACTERS_MAX: Final = 1_000
 """A returned position ends with the item that exceeds this length, which shows that it may be cut.
@@ -52,6 +58,7 @@ class QueryPositions:
     offset_backup: OffsetBackup
     inbox: CommitEventInbox
     latest: CommitMarkerReader
+    effects: IndirectEffects
     wait_for_epoch_end: Callable[[float], Awaitable[bool]]
 
     def __post_init__(self) -> None:
@@ -77,6 +84,7 @@ class QueryPositions:
         committed = self.inbox.machine.committed_offsets
         items = {
             each: str(InputPosition(*each, committed[each] - 1))
+            + (f",{InputPosition(*each, -1)}" if self.effects.has_hops(each.topic) else "")
             for each in sorted(inputs)
             if committed.get(each, 0) > 0 and not each.topic.endswith(LEADER_SUFFIX)
         }
@@ -88,14 +96,14 @@ class QueryPositions:
         if len(complete) <= CONCLUSIVE_CHARACTERS_MAX or not self.offset_backup.is_enabled:
             return complete
         recent = {each: items[each] for each in reversed(self._advanced) if each in items}
-        text = ",".join((recent | items).values()) + ","
-        return text[: text.index(",", CONCLUSIVE_CHARACTERS_MAX + 1)]
+        text = " ".join((recent | items).values()) + " "  # An item stays with its mark.
+        return text[: text.index(" ", CONCLUSIVE_CHARACTERS_MAX + 1)].replace(" ", ",")
 
-    def check_topics(self, after: Iterable[InputPosition]) -> None:
-        """Raise `Unanswered` for a topic that no response can have named, such as a misspelling."""
+    def check_topics(self, query: StateQuery) -> None:
+        """Raise `Unanswered` for a topic that the query cannot wait for, such as a misspelling."""
         topology = self.context.topology
         other_version = self.context.upgrade.role.other
-        for each in after:
+        for each in query.after:
             if not (
                 each.topic in topology.partition_counts
                 or topology.find_patterns(each.topic)
@@ -105,14 +113,23 @@ class QueryPositions:
                 raise Unanswered(
                     400, "after= specifies a topic that the application does not read."
                 )
+        if topics := _find_unmarked_topics(query.after):
+            self.effects.check_joins(query.table, topics)
 
-    def is_inconclusive(self, after: Collection[InputPosition]) -> bool:
-        """Return whether a query with this position must run as a strong read."""
+    def is_indirect(self, query: StateQuery) -> bool:
+        """Return whether a client's own record may reach the table through another topic."""
+        topics = _find_unmarked_topics(query.after)
+        return bool(topics and self.effects.find_first_hops(query.table, topics))
+
+    def is_inconclusive(self, query: StateQuery) -> bool:
+        """Return whether a query must run as a strong read because of its position."""
+        after = query.after
         if not (after and self.offset_backup.is_enabled):
             return False
         topology = self.context.topology
         return (
             bool(topology.patterns)
+            or self.is_indirect(query)
             or len(",".join(map(str, after))) > CONCLUSIVE_CHARACTERS_MAX
             or any(
                 each.topic not in topology.partition_counts or self._is_recreated(each.topic)
@@ -120,13 +137,43 @@ class QueryPositions:
             )
         )
 
-    async def wait_until_committed(self, after: Iterable[InputPosition], until_s: float) -> bool:
-        """Wait until these records are committed or no longer exist; return False on timeout."""
-        pending = await self._find_pending(after)
-        left = pending.keys() - await self._find_void(pending)
+    async def wait_until_committed(self, query: StateQuery, until_s: float) -> bool:
+        """Wait until a query's records are committed or no longer exist; return False on timeout.
+
+        Then wait for their indirect effects, which raises `Unanswered` on timeout.
+        """
+        await self._check_partitions(query.after)
+        pending = await self._find_pending(query.after)
+        void = await self._find_void(pending)
+        left = pending.keys() - void
         while left and await self.wait_for_epoch_end(until_s):
             left = {*await self._find_pending(left)}
+        if not left and (topics := _find_unmarked_topics(query.after)):
+            ids = tuple(map(self.context.topology.matched_ids.get, sorted(topics)))
+            # Another record may yet get the position of one that no longer exists.
+            records = None if void else (query.after, ids)
+            await self.effects.wait(query.table, topics, until_s, records)
         return not left
+
+    async def _check_partitions(self, after: Iterable[InputPosition]) -> None:
+        """Raise `Unanswered` for a partition that its topic lacks, unless a namesake had it."""
+        counts = self.context.topology.partition_counts
+        unknown = {
+            Partition(each.topic, each.number)
+            for each in after
+            if each.number not in range(counts.get(each.topic, 0))
+            and (each.number < 0 or not (self._was_read(each) or self._is_recreated(each.topic)))
+        }
+        for delay_s in (0, _RECHECK_S):  # The topic may have grown.
+            if not unknown:
+                return
+            await asyncio.sleep(delay_s)
+            existing = await self.clients.admin.list_partitions()
+            topics = {each.topic for each in existing}
+            unknown = {each for each in unknown - existing if each.topic in topics}
+        if unknown:
+            topic, number = min(unknown)
+            raise Unanswered(400, f"after= is invalid: topic {topic} has no partition {number}.")
 
     async def _find_pending(
         self, after: Iterable[InputPosition]
@@ -194,3 +241,12 @@ class QueryPositions:
         first_id = next(filter(None, ids), None)
         current = self.offset_backup.topics.get(topic)
         return bool(first_id and current and not is_same_topic(first_id, current.topic_id))
+
+
+def _find_unmarked_topics(after: Iterable[InputPosition]) -> set[str]:
+    """Return the topics of the records whose indirect effects a query must include."""
+    return {
+        each.topic
+        for each, following in pairwise([*after, None])
+        if each and each.offset >= 0 and following != each._replace(offset=-1)
+    }

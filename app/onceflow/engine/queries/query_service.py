@@ -31,6 +31,7 @@ from onceflow.engine.context.worker_context import wall_ms
 from onceflow.engine.event_time.ttl_cutoff import compute_ttl_cutoff_ms, get_ttl_ms
 from onceflow.engine.execution.commit_event_queue import EpochEnded, EpochListener
 from onceflow.engine.queries.commit_marker_reader import CommitMarkerReader
+from onceflow.engine.queries.indirect_effects import IndirectEffects
 from onceflow.engine.queries.query_positions import QueryPositions
 from onceflow.engine.queries.query_responses import (
     ResponseJson,
@@ -79,6 +80,7 @@ if TYPE_CHECKING:
     from onceflow.engine.stores.global_table_replica import GlobalReplicaManager
     from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
     from onceflow.engine.tasks.task_manager import TaskManager
+    from onceflow.engine.topology.dataflow_graph import DataflowGraph
     from onceflow.state.task_store import TaskStore
 
 _FOREVER_MS = 1 << 61
@@ -104,6 +106,7 @@ class QueryService(EpochListener):
     """Serves the interactive queries that this worker receives."""
 
     context: WorkerContext
+    graph: DataflowGraph
     state_registry: StatefulOperatorRegistry
     clients: KafkaClients
     offset_backup: OffsetBackup
@@ -116,7 +119,17 @@ class QueryService(EpochListener):
     def __post_init__(self) -> None:
         self.stable = CommitMarkerReader(self.clients, OffsetReadConsistency.PROVEN)
         self._latest = CommitMarkerReader(self.clients, OffsetReadConsistency.LATEST)
+        effects = IndirectEffects(
+            context=self.context,
+            graph=self.graph,
+            state=self.state_registry,
+            clients=self.clients,
+            inbox=self.inbox,
+            latest=self._latest,
+            wait_for_epoch_end=self._wait_for_epoch_end,
+        )
         self._positions = QueryPositions(
+            effects=effects,
             context=self.context,
             clients=self.clients,
             offset_backup=self.offset_backup,
@@ -199,7 +212,7 @@ class QueryService(EpochListener):
         target = self.resolve_queried_table(query.table)
         self._validate_query(target, query)
         try:
-            if self._positions.is_inconclusive(query.after):
+            if self._positions.is_inconclusive(query):
                 return await self._query_as_strong_read(target, query, until_s)
             return await self._dispatch_query(target, query, until_s)
         except Unanswered:
@@ -211,7 +224,7 @@ class QueryService(EpochListener):
         self, target: QueryTarget, query: StateQuery, until_s: float
     ) -> ResponseJson:
         """Execute a query whose position is inconclusive; see `query_positions`."""
-        if not await self._positions.wait_until_committed(query.after, until_s):
+        if not await self._positions.wait_until_committed(query, until_s):
             raise Unanswered(503, "The records in after= are not committed yet.")
         strong = query._replace(after=(), read=ReadConsistency.STRONG)
         return await self._dispatch_query(target, strong, until_s) | {"read": query.read}
@@ -255,7 +268,8 @@ class QueryService(EpochListener):
             or not self.is_partition_local(target, task.number)
             or self.is_scattered(target.name)
             or any(committed.get(Partition(*at[:2]), 0) <= at.offset for at in query.after)
-            or self._positions.is_inconclusive(query.after)
+            or self._positions.is_inconclusive(query)
+            or self._positions.is_indirect(query)
         ):
             return None
         copy = StoredTablePartition(store, target.name)
@@ -323,7 +337,7 @@ class QueryService(EpochListener):
         is_versioned = isinstance(target.shape, VersionedRowDecoder)
         if query.at_ms is not None and (not is_versioned or query.key is None):
             raise Unanswered(400, "at= requires a key and a versioned table (history=).")
-        self._positions.check_topics(query.after)
+        self._positions.check_topics(query)
         if query.after and query.read is ReadConsistency.EVENTUAL:
             raise Unanswered(
                 400,
@@ -566,7 +580,7 @@ class QueryService(EpochListener):
     ) -> ResponseJson | None:
         """Read a local partition; return None if this worker does not own it, or on timeout."""
         task = TaskId(target.partition_count, number)
-        if not await self._positions.wait_until_committed(query.after, until_s):
+        if not await self._positions.wait_until_committed(query, until_s):
             return None
         if query.read is ReadConsistency.STRONG and not await self._verify_task_ownership(
             task, until_s

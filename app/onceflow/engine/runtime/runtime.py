@@ -168,6 +168,7 @@ class EngineRuntime(EngineComponents):
         )
         self.queries = QueryService(
             context=self.context,
+            graph=self.graph,
             state_registry=self.state_registry,
             clients=self.clients,
             offset_backup=self.offset_backup,
