@@ -72,9 +72,8 @@ class NestedFunctions:
             for parameter in _list_parameters(each):
                 if (name := parameter.arg) not in excluded:
                     parameter.arg = f"{name} {parameter.lineno}:{parameter.col_offset}"
-                    for use in uses:
-                        if use.id == name:
-                            use.id = parameter.arg
+                    for use in (e for e in uses if e.id == name):
+                        use.id = parameter.arg
 
     def find_parameters(self) -> set[str]:
         return {each.arg for e in self.definitions for each in _list_parameters(e)}
