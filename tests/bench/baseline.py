@@ -16,6 +16,7 @@ from bench.places import CACHE, TESTS, NotRun
 from harness.releases.versions import COMMITS
 
 PACKAGES = ("app/onceflow", "consensus/onceflow_consensus")
+MAIN = "from onceflow.cli import main; main()"
 
 Command = Callable[[Any, Job], list[str]]
 """Returns a contestant's command line, given the result of its ``prepare`` and its job."""
@@ -37,9 +38,10 @@ class Baseline:
         """Do the same for a command line."""
         program, *arguments = line
         python = self.python.absolute()
-        own = python if program == sys.executable else python.with_name(Path(program).name)
+        # The installed script may name an entry point that this version lacks.
+        main = [] if program == sys.executable else ["-c", MAIN]
         paths = os.pathsep.join(map(str, (*self.sources, TESTS)))
-        return ["env", f"PYTHONPATH={paths}", str(own), *arguments]
+        return ["env", f"PYTHONPATH={paths}", str(python), *main, *arguments]
 
 
 def unpack_commit(revision: str, cache: Path = CACHE) -> Baseline:
