@@ -9,7 +9,6 @@ import subprocess
 import sys
 from datetime import datetime, timedelta, timezone
 from itertools import count
-from pathlib import Path
 
 import pytest
 from confluent_kafka.admin import AdminClient, NewTopic
@@ -21,7 +20,8 @@ from harness.workers.app_workers import Program
 
 pytestmark = [pytest.mark.kafka, pytest.mark.long, pytest.mark.timeout(900)]
 
-SCRIPT = Path(sys.executable).with_name("onceflow")
+MAIN = ("-c", "from onceflow.cli import main; main()")
+"""The command line, as every release can start it."""
 PLAIN_ID = b"00000000-0000-0000-0000-000000000007"
 QUOTED_ID = b'"%b"' % PLAIN_ID
 
@@ -90,7 +90,7 @@ class Shop:
         return output
 
     def command(self, name, *arguments, **options):
-        return self.python(SCRIPT, *name.split(), "shop:app", *arguments, **options)
+        return self.python(*MAIN, *name.split(), "shop:app", *arguments, **options)
 
     def send(self, value=b"1"):
         self._topics.send(f"{self._name}-in", [(b"ann", value, 0, None)])
@@ -102,7 +102,7 @@ class Shop:
 
     def run_until_results(self, result_count, release):
         """Run a worker without closing windows or joins."""
-        with self.start(SCRIPT, "worker", "shop:app", release=release) as worker:
+        with self.start(*MAIN, "worker", "shop:app", release=release) as worker:
             try:
                 until(lambda: len(self.results()) == result_count)
             finally:
@@ -165,7 +165,7 @@ def test_a_worker_stores_the_facts_again_if_their_topic_is_recreated(shop, kafka
     backup = f"{shop.environ['NAME']}-onceflow-positions"
     admin = AdminClient({"bootstrap.servers": kafka.bootstrap})
     shop.send()
-    with shop.start(SCRIPT, "worker", "shop:app") as worker:
+    with shop.start(*MAIN, "worker", "shop:app") as worker:
         until(lambda: len(shop.results()) == 2)
         worker.send_signal(signal.SIGSTOP)
         admin.delete_topics([backup])[backup].result()
@@ -180,7 +180,7 @@ def test_a_worker_stores_the_facts_again_if_their_topic_is_recreated(shop, kafka
 def test_a_worker_does_not_join_those_of_a_release_before_the_last(shop):
     shop.process("0.5.0")
     shop.send()
-    with shop.start(SCRIPT, "worker", "shop:app", release="0.5.0") as old:
+    with shop.start(*MAIN, "worker", "shop:app", release="0.5.0") as old:
         try:
             until(lambda: len(shop.results()) == 2)
             assert "run a release before 0.6.0" in shop.check()[0][1]
