@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from itertools import chain
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
@@ -32,6 +32,13 @@ from onceflow.engine.event_time.ttl_cutoff import compute_ttl_cutoff_ms, get_ttl
 from onceflow.engine.execution.commit_event_queue import EpochEnded, EpochListener
 from onceflow.engine.queries.commit_marker_reader import CommitMarkerReader
 from onceflow.engine.queries.indirect_effects import IndirectEffects
+from onceflow.engine.queries.query_keys import (
+    build_row_filter,
+    extend_filter_to_equal_keys,
+    get_key_encodings,
+    get_key_partition,
+    parse_start_key,
+)
 from onceflow.engine.queries.query_positions import QueryPositions
 from onceflow.engine.queries.query_responses import (
     ResponseJson,
@@ -43,18 +50,15 @@ from onceflow.engine.tables.interactive_query_reads import (
     FormattedRow,
     RowPage,
     StoredTablePartition,
-    iter_stored_equal_key_encodings,
     read_page_of_rows,
     read_single_value,
 )
 from onceflow.engine.tables.row_decoders import (
     RowDecoder,
-    RowFilter,
     TableRowDecoder,
     VersionedRowDecoder,
     create_row_decoder,
     hide_expired_entries,
-    iter_key_encodings,
     make_decoder_return_hex_values,
 )
 from onceflow.environment import env
@@ -63,11 +67,8 @@ from onceflow.http.query_api import QueryClient, StateQuery
 from onceflow.http.query_thread_bridge import PendingQuery
 from onceflow.ids import LEADER_SUFFIX, CommitEpoch, Incarnation, Partition, TaskId
 from onceflow.kafka.committed_offsets import OffsetReadConsistency
-from onceflow.kafka.partitioner import partition_for
 from onceflow.limits import STATE_OWNER_CHECK_S, STATE_WAIT_S_MAX
 from onceflow.public_names import get_public_name
-from onceflow.serialization.tables.key_equality import deserialize_key_structure
-from onceflow.serialization.tables.key_prefixes import prefix_encodings
 
 if TYPE_CHECKING:
     from onceflow.decisions.commit.offset_metadata_codec import CommitMarker
@@ -82,8 +83,6 @@ if TYPE_CHECKING:
     from onceflow.engine.tasks.task_manager import TaskManager
     from onceflow.engine.topology.dataflow_graph import DataflowGraph
     from onceflow.state.task_store import TaskStore
-
-_FOREVER_MS = 1 << 61
 
 _DIRECTORY_RELOAD_S = 0.2
 """The minimum number of seconds between two reloads of the other workers' addresses.
@@ -591,10 +590,10 @@ class QueryService(EpochListener):
             return None
         shape = self._select_decoder(target, query, number)
         seen = copy.with_uncommitted((query.uncommitted or {}).get(number))
-        options = _extend_filter_to_equal_keys(_build_row_filter(query), query, seen, shape)
+        options = extend_filter_to_equal_keys(build_row_filter(query), query, seen, shape)
         if query.at_ms is None:
             page = await read_page_of_rows(
-                seen, shape, options, _parse_start_key(query), query.limit
+                seen, shape, options, parse_start_key(query), query.limit
             )
         else:
             forms = sorted(options.keys or ()) if query.equal_to else get_key_encodings(query)
@@ -801,66 +800,6 @@ def _on_query_done(pending: PendingQuery, task: asyncio.Task[ResponseJson]) -> N
     else:
         pending.respond(Unanswered(500, f"The query failed: {get_public_name(type(error))}."))
         raise error  # The event loop logs it.
-
-
-def get_key_partition(shape: RowDecoder, query: StateQuery, count: int) -> int:
-    """Return the partition number of a query's key, given ``count`` partitions."""
-    key = _get_key_bytes(query)
-    return partition_for(shape.record_key(key) if query.is_encoded else key, count) or 0
-
-
-def _get_key_bytes(query: StateQuery) -> bytes:
-    """Return a query's key as the bytes that are used for partitioning."""
-    key = query.key or ""
-    return bytes.fromhex(key) if query.is_encoded else key.encode(errors="surrogateescape")
-
-
-def get_key_encodings(query: StateQuery) -> Iterable[bytes]:
-    """Return every encoding that a query's key may have in a store, the most likely first."""
-    return [_get_key_bytes(query)] if query.is_encoded else iter_key_encodings(query.key or "")
-
-
-def _parse_start_key(query: StateQuery) -> bytes:
-    """Parse ``next=`` into the store key at which the page starts."""
-    try:
-        return bytes.fromhex(query.next)
-    except ValueError:
-        raise Unanswered(
-            400, "next= is invalid. Pass the value from the previous response."
-        ) from None
-
-
-def _build_row_filter(query: StateQuery) -> RowFilter:
-    from_ms, to_ms = query.from_ms, query.to_ms
-    is_bounded = from_ms is not None or to_ms is not None
-    return RowFilter(
-        keys=None if query.key is None else frozenset(get_key_encodings(query)),
-        prefixes=prefix_encodings(query.prefix) if query.prefix else (b"",),
-        timestamp_ms=(from_ms or 0) if is_bounded else None,
-        until_ms=(_FOREVER_MS if to_ms is None else to_ms) if is_bounded else None,
-    )
-
-
-def _extend_filter_to_equal_keys(
-    row_filter: RowFilter, query: StateQuery, copy: StoredTablePartition, shape: RowDecoder
-) -> RowFilter:
-    """Return a filter like ``row_filter`` that selects the key in the query's ``equal_to=``.
-
-    Keys that are equal in Python, such as ``1`` and ``1.0``, may be stored as different
-    bytes. The new filter matches every encoding of the key that occurs in ``copy``, the
-    table partition being queried.
-
-    If the query has no ``equal_to=``, return ``row_filter`` unchanged.
-    """
-    if not query.equal_to:
-        return row_filter
-    try:
-        key = deserialize_key_structure(bytes.fromhex(query.equal_to))
-    except ValueError, TypeError, LookupError, AttributeError:
-        raise Unanswered(400, "Invalid value for query parameter equal_to=.") from None
-    return replace(
-        row_filter, keys=frozenset(iter_stored_equal_key_encodings(copy, shape, row_filter, key))
-    )
 
 
 def _read_version_at(
