@@ -18,7 +18,7 @@ MUTATIONS = (
     Mutation(
         "timeout-covers-all-files",
         "A write counts as stuck although it keeps uploading files.",
-        Edit("engine.delivery.outbox_delivery_state", "=self._record_steps", "=None"),
+        Edit("engine.delivery.outbox_delivery_state", "self._record_steps() | ", ""),
         scenario="batch_of_many_files_outlasts_timeout",
     ),
     Mutation(
