@@ -61,6 +61,10 @@ def test_plans_that_once_failed_give_exact_results():
     assert {n: e.problems for n, e in zip(plans, outcomes, strict=True) if e.problems} == {}
 
 
+def test_a_worker_outlasts_its_wait_for_the_reports_on_a_deleted_topic():
+    check_passed(run_seeds([15306504]))
+
+
 def test_the_new_seeds_of_this_commit_give_exact_results():
     first = int(revision()[:7], 16)
     check_passed(run_seeds(range(first, first + NEW_SEEDS)))

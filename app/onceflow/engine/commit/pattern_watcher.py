@@ -182,6 +182,8 @@ class PatternWatcher:
         while scan.lost and env.monotonic() < deadline_s and not self._context.is_stopping:
             for source in HeartbeatSource if is_start else ():  # Nothing else runs yet.
                 self._context.health.record_heartbeat(source)
+            # Other requests name the deleted topic until this wait has decided what it means.
+            self._context.transient_errors.restart_denial_period()
             scan = await self._clients.retry_transient_errors(scan_again)
         return scan
 
