@@ -297,7 +297,6 @@ def play(name):
         assert not simulation.problems, simulation.problems
 
 
-@pytest.mark.long
 def test_a_returned_position_is_accepted_and_monotonic():
     results = run_in_subprocesses(f"{__name__}:play", [*SCENARIOS])
     failed = [f"{n}: {e.message}" for n, e in results if isinstance(e, CrashedRunResult)]
