@@ -276,12 +276,89 @@ def slow_reader(shop):
     assert look_up(worker, f"payments:{first.partition}:0", wait=0).value == 20
 
 
+def call_on_the_way(shop, regroups=False):
+    """An ``ahead=`` call does not wait for the topic of its own record."""
+
+    def declare(app):
+        balance, approved = app.Table("balance", default=int), topic(app, "approved")
+
+        @app.agent(topic(app, "pay"))
+        async def reserve(stream):
+            async for event in stream.events():
+                balance[event.key] += event.value
+                position = f"pay:{event.message.partition}:{event.message.offset}"
+                await topic(app, "checked").send(key=event.key, value=position)
+
+        async def read_balance(position):
+            return (await balance.lookup("ann", after=position)).value
+
+        checked = topic(app, "checked")
+        if regroups:
+            checked = app.group_by(checked, get_record_key, name="card")
+
+        @app.agent(checked, ahead=read_balance)
+        async def approve(stream):
+            async for _, reserved in stream:
+                await approved.send(key="ann", value=reserved)
+
+        @app.agent(approved)
+        async def settle(stream):
+            async for key, reserved in stream.items():
+                balance[key] += 10 * reserved
+
+    for name in ("pay", "checked", "approved"):
+        shop.kafka.create_topic(name, 2)
+    shop.deploy(declare)
+    shop.start()
+    write_and_read(shop, "pay", 11)
+
+
+def stalled_check(shop):
+    """A query does not wait for the check of another table's topic."""
+
+    def declare(app):
+        indirect(app, "sends", delay_s=5)
+        totals = app.Table("totals", default=int)
+
+        @app.agent(app.group_by(topic(app, "refunds"), get_record_key, name="card"))
+        async def add(stream):
+            async for key, cents in stream.items():
+                totals[key] += cents
+
+    async def ask_both(app):
+        tails = get_runtime(app).queries._positions.effects._tails
+        fetch = tails.fetch_end_offsets
+
+        async def stall(positions):
+            await asyncio.sleep(60 * any(each.topic == "approved" for each in positions))
+            return await fetch(positions)
+
+        tails.fetch_end_offsets = stall
+        stalled = asyncio.create_task(app.tables["balance"].lookup("ann", after=paid, wait=20))
+        await asyncio.sleep(2)
+        refunded = "refunds:{}:{}".format(*shop.kafka.append("refunds", b"ann", b"1"))
+        try:
+            return (await app.tables["totals"].lookup("ann", after=refunded, wait=10)).value
+        finally:
+            stalled.cancel()
+
+    for name in ("pay", "checked", "approved", "refunds"):
+        shop.kafka.create_topic(name, 2)
+    shop.deploy(declare)
+    worker = shop.start()
+    paid = "pay:{}:{}".format(*shop.kafka.append("pay", b"ann", b"1"))
+    assert worker.call(ask_both, 60) == 1
+
+
 WAYS = ["app.group_by", "sorted", "stream.group_by", "deduplicate", "key order", "sends"]
 SCENARIOS = {
     **{way: partial(through_other_topics, way=way) for way in (*WAYS, "join", "foreign key")},
     "forwarded": forwarded_topic,
     "lag": steady_lag,
     "reader": slow_reader,
+    "call": call_on_the_way,
+    "regrouped call": partial(call_on_the_way, regroups=True),
+    "stalled check": stalled_check,
     "pattern": many_topics,
     "list": partial(many_topics, names=TENANTS),
     "deleted": deleted_and_recreated,

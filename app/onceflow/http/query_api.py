@@ -85,6 +85,7 @@ class StateQuery(NamedTuple):
             equal to this key also match.
         uncommitted: The encoded entries that replace the stored ones, by partition and store key.
             They are never sent to another worker.
+        calling_agent: The agent whose ``ahead=`` function makes the query, or "".
     """
 
     table: str
@@ -103,6 +104,7 @@ class StateQuery(NamedTuple):
     is_encoded: bool = False
     equal_to: str = ""
     uncommitted: dict[int, dict[bytes, bytes | None]] | None = None
+    calling_agent: str = ""
 
     @property
     def is_simple_lookup(self) -> bool:

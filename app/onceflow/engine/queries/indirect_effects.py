@@ -8,6 +8,7 @@ Once those are committed too, the same holds for the next hop.
 from __future__ import annotations
 
 import asyncio
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection, Hashable, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
@@ -24,6 +25,7 @@ if TYPE_CHECKING:
     from onceflow.engine.execution.commit_event_queue import CommitEventInbox
     from onceflow.engine.queries.commit_marker_reader import CommitMarkerReader
     from onceflow.engine.topology.dataflow_graph import DataflowGraph, TableAndAggregateProvider
+    from onceflow.http.query_api import StateQuery
 
 _KEPT_ENDS_MAX: Final = 256
 
@@ -47,7 +49,8 @@ class IndirectEffects:
         self._flow: Dataflow | None = None
         self._hops: dict[str, Hops] = {}
         self._tails = EndOffsetTracker(self.clients)
-        self._tail_check = asyncio.Lock()
+        self._tail_checks: dict[frozenset[str], asyncio.Lock] = defaultdict(asyncio.Lock)
+        """A check takes a consumer, so the queries that wait for the same topics take turns."""
         self._kept_ends: dict[Hashable, Mapping[Partition, int]] = {}
         """Lets a retry wait for the same offsets. Under a steady lag, it never reaches new ones."""
 
@@ -86,17 +89,20 @@ class IndirectEffects:
                 )
 
     async def wait(
-        self, table: str, topics: Collection[str], until_s: float, records: Hashable | None
+        self, query: StateQuery, topics: Collection[str], until_s: float, records: Hashable | None
     ) -> None:
-        """Wait until what the committed records of ``topics`` have sent has reached a table.
+        """Wait until what the committed records of ``topics`` have sent has reached the table.
 
         ``records`` identifies those records for a retry. Raise `Unanswered` on timeout.
         """
+        table = query.table
         while awaited := self._find_unopened(table, topics):
             await self._pause(awaited, until_s)
         passed, hops = (), self.find_first_hops(table, topics)
         # No way without a cycle is longer, and a cycle may never end.
         for _ in find_transitive_closure(hops, self._map_hops(table)):
+            # The caller's topics advance only after this query.
+            hops -= self.graph.flow.get_targets(AGENT + query.calling_agent, Access.READS)
             passed = (*passed, hops)
             ends = await self._fetch_ends(hops, None if records is None else (records, passed))
             while ends := await self._find_unprocessed(ends):
@@ -147,7 +153,7 @@ class IndirectEffects:
             if own.get(partition, offset) >= offset:  # Otherwise this worker's stores lack it.
                 starts[partition] = at.sort_state.start if at.sort_state else offset
         skip = self._tails.skip_offsets_without_records
-        async with self._tail_check:  # A check takes a consumer, and serves all queries.
+        async with self._tail_checks[frozenset(each.topic for each in ends)]:
             if behind := {p: at for p, at in starts.items() if skip(p, at) < ends[p]}:
                 await self._tails.fetch_end_offsets(behind)
         return {p: end for p, end in ends.items() if p not in starts or skip(p, starts[p]) < end}

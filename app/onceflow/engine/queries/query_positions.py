@@ -152,7 +152,7 @@ class QueryPositions:
             ids = tuple(map(self.context.topology.matched_ids.get, sorted(topics)))
             # Another record may yet get the position of one that no longer exists.
             records = None if void else (query.after, ids)
-            await self.effects.wait(query.table, topics, until_s, records)
+            await self.effects.wait(query, topics, until_s, records)
         return not left
 
     async def _check_partitions(self, after: Iterable[InputPosition]) -> None:

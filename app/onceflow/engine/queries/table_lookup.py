@@ -76,6 +76,7 @@ async def _look_up_key(
         wait_s=request.wait_s,
         limit=STATE_ROWS_MAX,
         is_encoded=True,
+        calling_agent=request.calling_agent,
     )
     look_up = partial(_read_rows, execute, codec, request.key, query)
     rows, as_of = await look_up(request.speculation and request.speculation.writes)

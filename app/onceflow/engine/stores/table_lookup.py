@@ -66,6 +66,7 @@ class LookupRequest(NamedTuple):
     after: str
     wait_s: float
     speculation: SpeculativeLookups | None
+    calling_agent: str
 
 
 @dataclass(eq=False)
@@ -169,9 +170,11 @@ class LookupMixin(Generic[K, V]):
                 "GlobalTable."
             )
         speculation = None
+        calling_agent = ""
         if isinstance(event := faust.current_event(), AheadEvent):
             event.looked_up_tables[source.name] = getattr(self, "writing_topics", frozenset[str]())
             speculation = event.speculation
+            calling_agent = event.agent
         client = get_component_registry(source.app)[LookupClient]
-        request = LookupRequest(key, read, window, at, after, wait, speculation)
+        request = LookupRequest(key, read, window, at, after, wait, speculation, calling_agent)
         return await client.fetch(self, request)
