@@ -75,7 +75,7 @@ def decode_key_and_value(
     for agent in filter(None, map(app.agents.get, agents)):
         inputs = get_topic_names(agent.channel)
         # The stream's group_by() or through() declares this edge only when the agent runs.
-        if topic not in inputs:
+        if topic not in runtime.graph.find_origin_topics(inputs):
             runtime.graph.add_forwarding_edges([topic], inputs)
             if topic.endswith(REPARTITION_SUFFIX):
                 runtime.context.topology.repartition_topics.add(topic)

@@ -23,7 +23,6 @@ from onceflow.schemas.registered_schema import (
     find_required_data_rule,
     get_schema_prefix,
 )
-from onceflow.schemas.schema_contexts import DEFAULT_CONTEXT
 from onceflow.schemas.schema_generation import has_bytes_fields
 from onceflow.serialization.json_parsing import read_json
 
@@ -119,11 +118,16 @@ class FetchedSchemas:
         self._loaded: dict[bytes, dict[SchemaSource, LoadedSchema]] = {}
         self._contexts: dict[SchemaRequest, str | None] = {}
         self._unusable: dict[SchemaRequest, str] = {}
+        self._blocked: set[SchemaRequest] = set()
+        """The fetched requests whose records were rejected for the failure of another topic.
+
+        They count as missing, so that their next records repeat that topic's request.
+        """
         self._readers: WeakSet[SchemaReader] = WeakSet()
         self._topic_readers: dict[tuple[str, str], SchemaReader] = {}
 
     def __contains__(self, request: SchemaRequest) -> bool:
-        return request in self._contexts
+        return request in self._contexts and request not in self._blocked
 
     def create_reader(self, covers: Callable[[str], bool], part: str) -> SchemaReader:
         """Create a reader for the keys or values of the topics for which ``covers`` is true."""
@@ -149,11 +153,14 @@ class FetchedSchemas:
             known[source] = loaded
             self._contexts[request] = schema.context
             self._unusable.pop(request, None)
+            self._blocked.discard(request)
             self._invalidate(prefix)
 
     def add_unusable(self, request: SchemaRequest, reason: str) -> None:
         """Keep the reason why a request gave no schema, for later error messages."""
         with self._lock:
+            if request in self._contexts:
+                return  # A schema never changes, so the earlier answer stands.
             self._unusable.pop(request, None)
             if len(self._unusable) >= _UNUSABLE_MAX:
                 del self._unusable[next(iter(self._unusable))]
@@ -169,13 +176,12 @@ class FetchedSchemas:
         with self._lock:
             return [each for each in self._unusable if each.prefix == prefix]
 
-    def find_linked(self, topic: str, prefix: bytes) -> SchemaDefinition | None:
-        """Return the schema of a prefix in ``topic``, if it is outside the default context."""
+    def find_with_context(self, topic: str, part: str, prefix: bytes) -> SchemaDefinition | None:
+        """Return the schema of a prefix in ``topic``, if the registry has named its context."""
         with self._lock:
             for source, loaded in self._loaded.get(prefix, {}).items():
                 context = self._contexts[SchemaRequest(source, prefix)]
-                is_linked = context not in {None, DEFAULT_CONTEXT}
-                if is_linked and topic in {*source.topics, *source.origins}:
+                if context and source.part == part and topic in {*source.topics, *source.origins}:
                     return loaded.definition._replace(context=context)
         return None
 
@@ -187,12 +193,20 @@ class FetchedSchemas:
         """
         start = f"the data was written with schema id {_format_schema_id(prefix)}, but"
         with self._lock:
-            for request, reason in self._unusable.items():
-                if request.prefix == prefix and reader.covers(request.source):
-                    raise ValueError(f"{start} {reason}")
             found = [
                 each for each in self._loaded.get(prefix, {}).items() if reader.covers(each[0])
             ]
+            for request, reason in self._unusable.items():
+                if request.prefix != prefix or not reader.covers(request.source):
+                    continue
+                if not found:
+                    raise ValueError(f"{start} {reason}")
+                self._blocked.update(SchemaRequest(source, prefix) for source, _ in found)
+                raise ValueError(
+                    f"{start} the records of {found[0][0].origins[0]} cannot be told from those "
+                    f"of {request.source.origins[0]}, for which {reason}. Register the schema "
+                    "under that topic's subject, or declare each topic with its own app.topic()"
+                )
             if not found:
                 raise ValueError(f"{start} the schema has not been loaded")
             first, loaded = found[0]

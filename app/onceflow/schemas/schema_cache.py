@@ -28,6 +28,7 @@ from onceflow.schemas.registered_schema import (
     encode_schema_prefix,
     find_required_data_rule,
 )
+from onceflow.schemas.schema_contexts import DEFAULT_CONTEXT
 from onceflow.schemas.schema_generation import (
     ModelDescriber,
     ModelDescription,
@@ -232,11 +233,17 @@ class SchemaCache:
         call blocks.
         """
         target = SchemaSource((spec.topic,), spec.part, (spec.topic,), spec.record_name)
+        # Readers fall back to the default context, unless their subject has the id in another.
+        is_default = schema.context == DEFAULT_CONTEXT
         try:
             found = self.registry.fetch_by_prefix(prefix, self._list_subjects(target))
         except ValueError:
             found = None
-        if found is None or not found.is_same_schema(schema):
+        except ConfigError:
+            if not is_default:
+                raise
+            found = None
+        if not (is_default if found is None else found.is_same_schema(schema)):
             raise ConfigError(
                 f"A {spec.part} cannot be copied unchanged to {spec.topic}: its schema id is "
                 f"valid in the context {schema.context!r} of the registry, and readers of "

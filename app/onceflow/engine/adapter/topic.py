@@ -45,7 +45,11 @@ from onceflow.engine.output.unsendable_record_errors import (
 from onceflow.engine.runtime.first_start import check_send_before_first_start
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.serde.key_codecs import is_typed_key_without_serializer
-from onceflow.engine.serde.schema_codec import TopicSchemaSerdes, get_schema_aware_codec
+from onceflow.engine.serde.schema_codec import (
+    SchemaSerde,
+    TopicSchemaSerdes,
+    get_schema_aware_codec,
+)
 from onceflow.errors import (
     ConfigError,
     OutsideRecord,
@@ -417,6 +421,11 @@ class Topic(SubscribedTopic[K, V]):
         Args:
             **record: The arguments of `send`, except `delivery`.
         """
+        has_schemas = self._has_named_keys or get_schema_aware_codec(self.schema.value_serializer)
+        if has_schemas and self.is_stock and (schemas := self.codecs.schemas) is not None:
+            key, value = record.get("key"), record.get("value")
+            for serde, data, source in self._list_copies(schemas, key, value):
+                serde.reject_linked_copy(data, source)
         send, loop = partial(super().send_soon, **record), self.sender.gate.loop
         return cast("FutureMessage", loop.relay_future(send)) if loop.is_other_thread else send()
 
@@ -508,7 +517,8 @@ class Topic(SubscribedTopic[K, V]):
         try:
             await schemas.prepare_writers(key, value)
             if bytes in {key.__class__, value.__class__}:
-                await self._check_copied_schemas(schemas, key, value)
+                for serde, data, source in self._list_copies(schemas, key, value):
+                    await serde.check_copy(data, source)
         except Unreachable as error:
             if current_record() is None:
                 raise
@@ -524,15 +534,16 @@ class Topic(SubscribedTopic[K, V]):
         inbox.post(ev.SendFailed(inbox.machine.commit_epoch, ev.SendFailureKind.ABORTABLE))
         raise TransactionAborted(str(error)) from error
 
-    async def _check_copied_schemas(self, schemas: TopicSchemaSerdes, key: Any, value: Any) -> None:
-        """Check that the current record's key or value keeps its schema if it is sent as bytes."""
+    def _list_copies(
+        self, schemas: TopicSchemaSerdes, key: Any, value: Any
+    ) -> list[tuple[SchemaSerde, Any, str]]:
+        """Return the parts that may be the current record's bytes, with its topic, for a check."""
         record = current_record()
         # The application reads its internal topics with the subjects of their origins.
         if record is None or (self.internal and str(self) in get_runtime(self.app).graph.origins):
-            return
-        for serde, data in zip(schemas, (key, value), strict=True):
-            if serde is not None:
-                await serde.check_copy(data, record.batch.run.topic)
+            return []
+        parts = zip(schemas, (key, value), strict=True)
+        return [(serde, data, record.batch.run.topic) for serde, data in parts if serde is not None]
 
     def _get_calling_app_sender(self, error: Exception) -> OutputRecordSender:
         """Return the calling agent's record sender, if that agent belongs to another app.

@@ -40,6 +40,7 @@ from onceflow.schemas.registered_schema import (
     get_schema_prefix,
 )
 from onceflow.schemas.schema_cache import SCHEMA_READ_ERRORS, SchemaCache, SchemaWriterSpec
+from onceflow.schemas.schema_contexts import DEFAULT_CONTEXT
 from onceflow.schemas.schema_generation import (
     REQUIRED,
     ModelDescription,
@@ -319,11 +320,23 @@ class SchemaSerde:
         prefix = get_schema_prefix(value) if value.__class__ is bytes else None
         if prefix is None or (source, prefix) in self._checked_copies:
             return
-        schema = self._schemas.fetched.find_linked(source, prefix)
+        schema = self._schemas.fetched.find_with_context(source, self._part, prefix)
         if schema is not None:
             spec = self.build_writer_spec()
             await asyncio.to_thread(self._schemas.check_copy, prefix, schema, spec)
         self._checked_copies.add((source, prefix))
+
+    def reject_linked_copy(self, value: Any, source: str) -> None:
+        """Raise `ConfigError` for bytes from another context, where `check_copy` cannot run."""
+        prefix = get_schema_prefix(value) if value.__class__ is bytes else None
+        schema = prefix and self._schemas.fetched.find_with_context(source, self._part, prefix)
+        if schema and schema.context != DEFAULT_CONTEXT:
+            raise ConfigError(
+                f"A {self._part} cannot be copied unchanged to {self._topic} with send_soon(): its "
+                f"schema id is valid in the context {schema.context!r} of the registry, and may "
+                f"have another meaning in {self._topic}. Nothing was written. Use await "
+                "topic.send(...). See 'onceflow docs schema-registry#contexts'."
+            )
 
 
 def _has_topic(declared: Any, name: str) -> bool:

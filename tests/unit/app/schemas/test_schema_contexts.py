@@ -17,6 +17,7 @@ from harness.schemas.context_registry import ContextRegistry
 from harness.schemas.serializers import fetch_schemas
 from onceflow.errors import ConfigError
 from onceflow.operate.schema_decoding import decode_key_and_value
+from onceflow.schemas.reader_schemas import SchemaRequest, SchemaSource
 from onceflow.schemas.registry import RegistryClient
 from onceflow.schemas.schema_cache import SchemaCache, SchemaWriterSpec
 from onceflow.testing import TopologyDriver, WorkerFailed
@@ -220,6 +221,23 @@ def test_a_dead_letter_behind_group_by_is_shown_with_the_schema_of_the_input(lin
     assert shown == {"value_decoded": AS_ORDER}
 
 
+def test_a_dead_letter_is_shown_after_its_agent_has_moved_behind_group_by(linked):
+    app = create_app(linked)
+    orders = declare(app, "orders")
+    app.join(orders, declare(app, "refunds"), within=(-60, 60), grace=60)
+    collect(app, by_tax(app, orders))
+    shown = decode_key_and_value(app, "orders", None, VALUE, ["collect"])
+    assert shown == {"value_decoded": AS_ORDER}
+
+
+def test_a_late_failure_does_not_replace_a_fetched_schema(linked):
+    with closing(SchemaCache(lambda: RegistryClient(linked.url))) as schemas:
+        source = SchemaSource(("orders",), "value", ("orders",))
+        reader = fetch_schemas(schemas, VALUE)
+        schemas.fetched.add_unusable(SchemaRequest(source, VALUE[:5]), "a replica lacks it")
+    assert reader.read(VALUE) == AS_ORDER
+
+
 def by_tax(app, topic):
     return app.group_by(topic, lambda order: str(order["tax"]), name="tax")
 
@@ -345,7 +363,7 @@ async def test_a_subject_that_is_named_after_the_class_decides_the_context(regis
     assert seen == [Order(50, 7)]
 
 
-@pytest.mark.parametrize("how", ["send", "send_batch", "forward"])
+@pytest.mark.parametrize("how", ["send", "send_batch", "send_soon", "forward"])
 async def test_bytes_are_not_copied_to_a_topic_in_which_their_id_differs(linked, tmp_path, how):
     app = create_app(linked)
     target = declare(app, "refunds")
@@ -355,6 +373,8 @@ async def test_bytes_are_not_copied_to_a_topic_in_which_their_id_differs(linked,
         async for event in stream.events():
             if how == "send":
                 await target.send(value=event.message.value)
+            elif how == "send_soon":
+                target.send_soon(value=event.message.value)
             elif how == "send_batch":
                 await target.send_batch([event.message.value])
             else:
@@ -363,3 +383,45 @@ async def test_bytes_are_not_copied_to_a_topic_in_which_their_id_differs(linked,
     with pytest.raises(WorkerFailed, match="cannot be copied unchanged to refunds"):
         async with TopologyDriver(app, tmp_path) as driver:
             await process(driver, "orders")
+
+
+def copy_values(app, source, target):
+    @app.agent(source)
+    async def copy(stream):
+        async for event in stream.events():
+            await target.send(value=event.message.value)
+
+
+async def test_bytes_of_the_default_context_are_not_copied_to_a_linked_topic(linked, tmp_path):
+    app = create_app(linked)
+    copy_values(app, declare(app, "refunds"), declare(app, "orders"))
+    with pytest.raises(WorkerFailed, match="cannot be copied unchanged to orders"):
+        async with TopologyDriver(app, tmp_path) as driver:
+            await process(driver, "refunds")
+
+
+@pytest.mark.parametrize("status", [200, 403])
+async def test_values_of_the_default_context_are_copied_to_a_new_topic(linked, tmp_path, status):
+    linked.contexts_status = status
+    linked.add(":.us:refunds-key", avro("Key", "shop", "till"))
+    app = create_app(linked)
+    source = declare(app, "refunds", key_type=None, key_serializer="avro")
+    copy_values(app, source, declare(app, "copies"))
+    async with TopologyDriver(app, tmp_path) as driver:
+        await process(driver, "refunds", key=VALUE)
+        assert [each.value for each in driver.outputs("copies")] == [VALUE]
+
+
+async def test_a_topic_recovers_once_the_other_topic_of_its_declaration_has_a_schema(
+    linked, tmp_path
+):
+    app = create_app(linked)
+    seen = collect(app, declare(app, "orders", "renamed"))
+    async with TopologyDriver(app, tmp_path) as driver:
+        await process(driver, "renamed")
+        await process(driver, "orders")
+        linked.add(":.us:renamed-value", ORDER)
+        await process(driver, "orders")
+        dead = driver.outputs("shop-dead-letter")
+    assert (seen, len(dead)) == ([AS_ORDER], 2)
+    assert "cannot be told from those of renamed" in str(dead[1].headers)
