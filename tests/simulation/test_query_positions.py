@@ -276,7 +276,7 @@ def slow_reader(shop):
     assert look_up(worker, f"payments:{first.partition}:0", wait=0).value == 20
 
 
-def call_on_the_way(shop, regroups=False):
+def call_on_the_way(shop, *, regroups=False):
     """An ``ahead=`` call does not wait for the topic of its own record."""
 
     def declare(app):
@@ -293,10 +293,9 @@ def call_on_the_way(shop, regroups=False):
             return (await balance.lookup("ann", after=position)).value
 
         checked = topic(app, "checked")
-        if regroups:
-            checked = app.group_by(checked, get_record_key, name="card")
+        source = app.group_by(checked, get_record_key, name="card") if regroups else checked
 
-        @app.agent(checked, ahead=read_balance)
+        @app.agent(source, ahead=read_balance)
         async def approve(stream):
             async for _, reserved in stream:
                 await approved.send(key="ann", value=reserved)
