@@ -99,6 +99,8 @@ class LineToRecordEncoder:
         printed = parse_json_record_line(line.text)
         if printed is not None:
             self._needs_json = True  # Other text among printed records is no record.
+            if self._first_non_json is not None:
+                raise self._first_non_json
             return await self._encode_printed_record(line, printed)
         key_text, text, time_s, headers = self._columns.split(line)
         if text is not None and not self._line_format.is_verbatim:

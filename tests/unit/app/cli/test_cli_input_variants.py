@@ -25,6 +25,7 @@ NOON = datetime(2026, 2, 3, 12, tzinfo=UTC)
 ORDERS = [("Zoë", 1234.5, NOON), ("007", -0.1, NOON + timedelta(seconds=61))]
 CLEAN = [(name, amount, at.timestamp()) for name, amount, at in ORDERS]
 FIELDS = "--key", "name", "--time", "at"
+PRINTED = b'{"topic":"a","partition":0,"offset":0,"ts":1700000000000,"payload":"{}"}\n'
 
 
 def write_documents(gap, **style):
@@ -172,6 +173,9 @@ def test_send_reads_a_variant_like_the_clean_file(send_file, seed):
         (b'Orders\n{\n  "a": 1\n}\n', []),
         (b'{"a": 1}\n  "a": 2\n}\n', []),
         (b'{"a": 1}\n{"a": 2', []),
+        (PRINTED, [b"{}"]),
+        (b"% Auto-selecting Consumer mode\n" + PRINTED, []),
+        (PRINTED + b"% Reached end of topic\n", []),
     ],
 )
 def test_send_sends_no_fragment_without_options(send_file, has_app, content, expected):
