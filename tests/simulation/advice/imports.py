@@ -273,6 +273,27 @@ def merge_of_respelled_keys(shop):
     shop.run(f"{export(shop, {'007': 2})} {merge} --to kept")
 
 
+@follows()
+def merge_of_respelled_tuple_keys(shop):
+    def declare(app):
+        table = app.Table("balance", default=int, key_type=tuple[str, str], partitions=1)
+
+        @app.agent(app.topic("single", value_serializer="json"))
+        async def book(stream):
+            async for region, account in stream:
+                table[region, account] += 1
+
+    def run(account, code):
+        command = export(shop, [("eu", account, 1)], "balance", "card,account,n")
+        return shop.run(f"{command} --key account --existing merge", code)
+
+    shop.deploy(declare)
+    shop.kafka.create_topic("single", 1, {})
+    run("007", 0)
+    assert "The table's keys seem to differ" in run("7", 2)
+    run("008", 0)
+
+
 @dataclass
 class Account:
     cents: Decimal

@@ -20,6 +20,7 @@ _FIELD_BYTES_MAX: Final = 200
 
 _DECORATION: Final = re.compile(r"""[ "'{}()+-]""")
 _PADDING: Final = re.compile(r"^0+|(?<![0-9.])0+(?=[0-9])|(?<=[0-9])\.0+(?![0-9.])")
+_NUMBER: Final = re.compile(rb"((?<![0-9A-Za-z])-|)0*([0-9]+)")
 
 
 class KeyAgreement(NamedTuple):
@@ -63,6 +64,8 @@ class KeyComparison:
     def add(self, key: bytes, *, has_form: bool = True) -> None:
         """Note an imported key. Unless it ``has_form``, all its spellings match."""
         for known in self._by_loose_form.get(_loosen(key), ()):
+            if known != key and _have_other_numbers(known, key):
+                continue
             if known == key or not has_form:
                 self._matched.add(known)
             else:
@@ -71,7 +74,8 @@ class KeyComparison:
     def find_closest(self) -> KeyAgreement:
         """Return the result for the source that shares the most keys with the file, in any form.
 
-        In a tie, the known keys win, and then the field that agrees best.
+        In a tie, the known keys win, and then the field that agrees best. But a file of numbered
+        keys shares many with any amount or counter, so these must not hide a lost form elsewhere.
         """
         differing = self._similar.keys() - self._matched
         found = [
@@ -84,7 +88,24 @@ class KeyComparison:
         ]
         most = max(len(each.matched) + len(each.respelled) for each in found)
         closest = [each for each in found if len(each.matched) + len(each.respelled) == most]
-        return found[0] if closest[0] is found[0] else min(closest, key=lambda e: len(e.respelled))
+        known = found[0]
+        if closest[0] is known or known.respelled:
+            return known
+        if not known.matched and (padded := [*filter(_has_lost_zeros, found)]):
+            return max(padded, key=lambda each: len(each.respelled))
+        return min(closest, key=lambda each: len(each.respelled))
+
+
+def _has_lost_zeros(agreement: KeyAgreement) -> bool:
+    pairs = agreement.respelled.items()
+    return any(used.startswith(b"0") and not imported.startswith(b"0") for used, imported in pairs)
+
+
+def _have_other_numbers(first: bytes, second: bytes) -> bool:
+    """Return whether the punctuation gives the digits another meaning, as in 1-23 and 12-3."""
+    left = _NUMBER.findall(first)
+    right = _NUMBER.findall(second)
+    return len(left) == len(right) and left != right
 
 
 def _loosen(key: bytes) -> str:

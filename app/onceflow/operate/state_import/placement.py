@@ -229,8 +229,7 @@ class InputPlacement:
             self._with_records.add_decoded(key, has_known_type=self._has_known_type)
         else:
             self._with_records.add(raw)
-        if isinstance(key, str | bytes):
-            self._with_entries.add_decoded(key)
+        self._with_entries.add_decoded(key)
         return self._hash(raw, self._count)
 
     @property

@@ -42,7 +42,10 @@ def test_another_form_of_a_key_is_found(known, imported):
 
 @pytest.mark.parametrize(
     ("known", "imported"),
-    [("100", "10"), ("1.05", "1.5"), ("1.5", "15"), ((1, 23), (12, 3)), ("10.0.0.1", "10.1")],
+    [
+        *[("100", "10"), ("1.05", "1.5"), ("1.5", "15"), ("10.0.0.1", "10.1")],
+        *[((1, 23), (12, 3)), ("1-23", "12-3"), ("-5", "5"), (-5, 5), (("eu", -5), ("eu", 5))],
+    ],
 )
 def test_different_keys_are_not_confused(known, imported):
     assert compare([known], [imported])[1:] == (set(), {})
@@ -53,6 +56,17 @@ def test_the_field_that_shares_most_keys_decides():
     assert not compare([], accounts, amounts, accounts).respelled
     assert compare([], ["7", "8"], amounts, accounts).respelled
     assert compare(accounts, ["7", "8"], [7, 8]).respelled
+
+
+@pytest.mark.parametrize("known", [[], ["shop"], ["007", "008"]])
+def test_numbers_that_happen_to_be_in_the_file_do_not_hide_lost_zeros(known):
+    accounts, amounts = ["007", "008"], [10, 20, 30]
+    assert compare(known, map(str, range(100)), amounts, accounts).respelled[b"007"] == b"7"
+
+
+def test_a_padded_field_does_not_count_against_record_keys_that_are_in_the_file():
+    months, amounts = ["01", "02"], [10, 20, 30]
+    assert not compare(["7", "8"], map(str, range(100)), amounts, months).respelled
 
 
 def test_a_key_that_agents_build_matches_the_fields_of_its_parts():
