@@ -56,6 +56,7 @@ class CsvRows:
         self._is_dialect_named = dialect is not None
         self._skipped = 0
         self._has_quoted_header = False
+        self._has_spaced_header = False
         if columns:
             self.delimiter, self._names = self._find_delimiter(len(columns)), [*columns]
         else:
@@ -73,8 +74,9 @@ class CsvRows:
         return "\r" if last.endswith(("\r", "\r\n")) else "\n"
 
     def _split(self, lines: Iterator[tuple[int, str]], delimiter: str) -> RecordReader:
-        end = "\n" if self._dialect == "csv" else self._row_end
-        return RecordReader(lines, self._dialect, delimiter, end)
+        if self._dialect == "csv":
+            return RecordReader(lines, "csv", delimiter, "\n", is_spaced=self._has_spaced_header)
+        return RecordReader(lines, self._dialect, delimiter, self._row_end)
 
     def _find_delimiter(self, count: int) -> str:
         """Return the delimiter that gives ``count`` cells in the most rows from the start."""
@@ -108,6 +110,7 @@ class CsvRows:
                         raise RowError(number, f"two columns are named {twice!r}")
                     self._skipped = number
                     self._has_quoted_header = all(f'"{each}"' in line for each in named)
+                    self._has_spaced_header = cells != next(csv.reader([line], delimiter=delimiter))
                     return delimiter, names
         raise RowError(
             1,

@@ -19,6 +19,7 @@ LINE_CHARACTERS_MAX: Final = 1 << 24
 
 _CONTROLS: Final = {"0": "\0", "b": "\b", "f": "\f", "n": "\n", "r": "\r", "t": "\t", "v": "\v"}
 _ESCAPE: Final = re.compile(r"\\(.)", re.DOTALL)
+_SPACES_BEFORE_QUOTE: Final = re.compile(r' ++(?=")')
 _ARRAY_SYMBOL: Final = re.compile(r'"(?:[^"\\]|\\.)*+"|[^\s"\\{},]+|.', re.DOTALL)
 _ARRAY_DIMENSIONS_MAX: Final = 6
 """PostgreSQL's own limit."""
@@ -58,11 +59,19 @@ class RecordReader:
     """Iterates over the records in numbered lines, or raises `DialectError`.
 
     ``end`` is the first character of a row's end. MySQL escapes no other line break.
+    ``is_spaced`` says that spaces may precede the quotes of a cell.
     """
 
     def __init__(
-        self, lines: Iterable[tuple[int, str]], dialect: Dialect, delimiter: str, end: str
+        self,
+        lines: Iterable[tuple[int, str]],
+        dialect: Dialect,
+        delimiter: str,
+        end: str,
+        *,
+        is_spaced: bool = False,
     ) -> None:
+        self._is_spaced = is_spaced
         self._lines, self._dialect, self._delimiter = iter(lines), dialect, delimiter
         bare, quoted, self._has_bare_escapes = _SYNTAXES[dialect]
         marks = str.maketrans("DE", delimiter + end)
@@ -82,6 +91,8 @@ class RecordReader:
     def _read_record(self) -> Record:
         record = Record(self._number, [], [])
         while True:
+            if self._is_spaced:
+                self._take(_SPACES_BEFORE_QUOTE)
             if self._quoted and self._line.startswith('"', self._at):
                 record.quoted.append(len(record.cells))
                 record.cells.append(self._read_quoted(self._quoted))

@@ -160,6 +160,15 @@ def _open_bytes(path: Path) -> Generator[Any]:
             yield source
 
 
+def _has_content(part: Part) -> bool:
+    """Return whether a part has any bytes. Spark also compresses an empty one."""
+    try:
+        with _open_bytes(part.path) as source:
+            return bool(source.read(1))
+    except (OSError, EOFError, zlib.error) as error:
+        raise _build_unreadable_error(part.path, error) from error
+
+
 def _read_lines(path: Path, encoding: str) -> Iterator[tuple[int, str]]:
     with (
         _open_bytes(path) as source,
@@ -170,10 +179,10 @@ def _read_lines(path: Path, encoding: str) -> Iterator[tuple[int, str]]:
                 line = text.readline(LINE_CHARACTERS_MAX)
             except (OSError, EOFError, zlib.error, UnicodeError) as error:
                 raise RowError(number, f"the file is damaged: {error}") from error
-            if line in ("", "\x1a"):  # DOS ends a file with Ctrl-Z.
-                return
             if len(line) == LINE_CHARACTERS_MAX:
                 raise RowError(number, "the line is too long; write one row per line")
+            if not (line := line.removesuffix("\x1a")):  # DOS ends a file with Ctrl-Z.
+                return
             if INVALID_BYTE_MARK in line:
                 raise RowError(
                     number,
@@ -241,7 +250,7 @@ def open_row_file(options: FileOptions, key_column: str, form: CellFormat) -> Ge
     with ExitStack() as stack:
         try:
             if path.is_dir():
-                parts = [*iter_parts(path, {}, form.null)]
+                parts = [*filter(_has_content, iter_parts(path, {}, form.null))]
             elif path.is_file():
                 parts = [Part(path, {})]
             else:  # A pipe cannot be read twice, which finding the header needs.

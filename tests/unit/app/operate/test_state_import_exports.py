@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import csv
+import gzip
 import io
 import json
 import os
@@ -112,6 +113,12 @@ def test_errors_name_the_parts(tmp_path):
     (tmp_path / "2.csv").write_text('{"id": "c", "n": 1}')
     with pytest.raises(ConfigError, match=r"2\.csv, line 1: the format is not that of .*1\.csv"):
         import_entries(tmp_path, int)
+
+
+def test_compressed_parts_without_rows_are_skipped(tmp_path):
+    for number, content in enumerate([b"", b"id,sum\na,1\n", b"", b"id,sum\nb,2\n"]):
+        (tmp_path / f"part-{number}.csv.gz").write_bytes(gzip.compress(content))
+    assert import_entries(tmp_path, int) == {"a": 1, "b": 2}
 
 
 def test_a_partition_needs_a_type_if_it_may_be_a_number(tmp_path):

@@ -55,6 +55,9 @@ SAVED = {
     "grouped": (CLEAN.replace("1234.50", '"1,234.50"'), {}),
     "pandas": (",id,sum\n0,007,1234.50\n1,Zoë,-0.10\n", {}),
     "padded": (CLEAN.replace(",", " , "), {"spaces": "trim"}),
+    "spaced quotes": ('"id", "sum"\n"007", "1,234.50"\n"Zoë",  -0.10\n', {}),
+    "dos": (CLEAN + "\x1a", {}),
+    "dos without a last line end": (CLEAN.rstrip() + "\x1a", {}),
     "headless": (CLEAN.partition("\n")[2], {"file": {"columns": ["id", "sum"]}}),
     "json": (LINES, {}),
     "powershell": (LINES.replace("\n", "\r\n").encode("utf-16"), {}),
@@ -67,6 +70,11 @@ SAVED = {
 def test_every_way_of_saving_gives_the_same_entries(read, name):
     content, options = SAVED[name]
     assert repr(read(content, **options)) == "{'007': Decimal('1234.50'), 'Zoë': Decimal('-0.10')}"
+
+
+def test_quotes_after_a_space_are_no_text_if_the_header_has_them(read):
+    assert read('"id", "name"\n"a", "Ann"\n', str, spaces="trim") == {"a": "Ann"}
+    assert read('id,name\na, "Ann"\n', str, spaces="keep") == {"a": ' "Ann"'}
 
 
 def test_an_encoding_that_contradicts_the_file_is_rejected(read):
