@@ -271,6 +271,14 @@ def test_an_indented_array_gives_its_records():
     assert (report.findings, report.records) == ([], len(ORDERS))
 
 
+@pytest.mark.long
+def test_verbatim_lines_are_one_record_each():
+    write_agent("pass")
+    Path("orders.json").write_text("[{}, {}, {}]\n[{}]\n")
+    report = onceflow.simulate("billing:app", {"orders": "orders.json"}, seeds=1, verbatim=True)
+    assert report.records == 2
+
+
 def test_the_command_exits_with_2_for_a_line_without_the_key(capfd):
     write_agent("pass")
     code, _, messages = command(capfd, "billing:app", "orders.jsonl", "--key", "client")

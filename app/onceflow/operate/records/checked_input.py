@@ -23,7 +23,7 @@ import msgspec
 from onceflow.errors import ConfigError
 from onceflow.operate.records.input_line_encoder import EncodedLineRecord
 from onceflow.operate.records.input_line_reader import InputLine
-from onceflow.operate.records.input_splitting import InputLayout, split_input
+from onceflow.operate.records.input_splitting import InputLayout, open_input, split_input
 
 _SILENT_WAIT_S: Final = 5.0
 """How long a pipe may stay open before the user is told what the command waits for."""
@@ -53,7 +53,7 @@ async def open_checked_records(
 ) -> AsyncGenerator[RecordBatches]:
     """Give the records of an input in batches. Entering raises `ConfigError` for a bad one."""
     try:
-        source = FileIO(given.file or os.dup(0))
+        source = open_input(given.file)
     except OSError as error:
         raise ConfigError(
             f"{given.name} cannot be read: {error.strerror}. Check the path and its permissions."

@@ -10,6 +10,7 @@ from __future__ import annotations
 import codecs
 import io
 import json
+import os
 import re
 from collections.abc import Callable, Generator, Iterator
 from enum import Enum, auto
@@ -82,6 +83,14 @@ class InputLayout(NamedTuple):
             )
         remedy = "Correct the line, or remove it if it is a title or a comment"
         return remedy if self.is_parsed else f"{remedy}. To use it as a record, add --verbatim"
+
+
+def open_input(file: str | None) -> io.FileIO:
+    """Open a file, or the standard input, for unbuffered reads that wait for data."""
+    source = io.FileIO(file or os.dup(0))
+    # A parent may leave a pipe or terminal non-blocking, and a pause would then end the input.
+    os.set_blocking(source.fileno(), True)
+    return source
 
 
 def split_input(read: Callable[[int], bytes], layout: InputLayout) -> Iterator[list[InputLine]]:

@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass, replace
-from io import BufferedReader, FileIO
+from io import BufferedReader
 from pathlib import Path
 from textwrap import indent
 from typing import Any, Final
@@ -17,6 +17,7 @@ import msgspec
 
 from onceflow.environment import env
 from onceflow.errors import ConfigError, OnceflowError
+from onceflow.operate.records.input_splitting import open_input
 from onceflow.operate.simulation.difference_diagnosis import (
     FindingWithAffectedOutputs,
     NondeterminismCauseFinder,
@@ -140,7 +141,7 @@ def read_input_bytes(file: str | None) -> bytes:
     """Return the content of a file, or of the standard input."""
     name = file or "The input"
     try:
-        with BufferedReader(FileIO(file or os.dup(0))) as source:
+        with BufferedReader(open_input(file)) as source:
             content = source.read(_INPUT_BYTES_MAX + 1)
     except OSError as error:
         raise ConfigError(

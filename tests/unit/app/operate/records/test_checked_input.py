@@ -14,6 +14,7 @@ from onceflow.operate.records import checked_input
 from onceflow.operate.records.checked_input import RecordInput, open_checked_records
 from onceflow.operate.records.input_line_encoder import LineFormat, LineToRecordEncoder
 from onceflow.operate.records.input_line_reader import KeyTimeExtractor
+from onceflow.operate.records.input_splitting import open_input
 
 
 def open_descriptor(descriptor, *, is_streamed=False, report=print):
@@ -38,6 +39,16 @@ async def test_a_streamed_pipe_gives_records_as_they_arrive(pipe):
         assert [each.value for each in await anext(batches)] == [b"two"]
         with pytest.raises(ConfigError, match=r"only up to an error\. Line 3 is not valid UTF-8"):
             await anext(batches)
+
+
+def test_an_inherited_pipe_without_data_is_waited_for(pipe, monkeypatch):
+    """A read that does not block would pass for the end of the input."""
+    reading, _ = pipe
+    os.set_blocking(reading, False)
+    inherited = os.dup(reading)
+    monkeypatch.setattr(os, "dup", lambda _: inherited)
+    with open_input(None) as source:
+        assert os.get_blocking(source.fileno())
 
 
 async def test_a_terminal_gives_each_record_when_it_is_complete():
