@@ -25,6 +25,7 @@ from onceflow.operate.target_app import CommandTarget
 from onceflow.text_sanitizing import format_duration
 
 _AHEAD_CONFIG: Final = "message.timestamp.after.max.ms"
+_YEAR_10000_MS: Final = 253_402_300_800_000
 
 
 @dataclass(eq=False, kw_only=True)
@@ -52,6 +53,8 @@ class SentTimePlacer:
         self, line: int, time_ms: int | None, headers: Headers | None
     ) -> tuple[int | None, Headers | None]:
         """Return the timestamp and the headers of a record, or raise `ConfigError`."""
+        if time_ms and time_ms >= _YEAR_10000_MS:
+            raise ConfigError(f"The time of line {line} is after the year 9999. Correct it.")
         if time_ms and self.ahead_ms is not None and time_ms - wall_ms() > self.ahead_ms:
             raise ConfigError(
                 f"The time of line {line} is more than {format_duration(self.ahead_ms / 1000)} in "

@@ -5,7 +5,6 @@ from __future__ import annotations
 import csv
 import re
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import suppress
 from functools import cached_property
 from itertools import islice
 from typing import Any, Final, cast
@@ -81,16 +80,19 @@ class CsvRows:
     def _find_delimiter(self, count: int) -> str:
         """Return the delimiter that gives ``count`` cells in the most rows from the start."""
         fitting = dict.fromkeys(reversed(_DELIMITERS), 0)  # Commas also occur in numbers.
+        invalid: list[str] = []
         for delimiter in fitting:
-            with suppress(DialectError):
-                for number, cells, _ in self._split(self._read_lines(), delimiter):
-                    if len(cells) == count:
-                        fitting[delimiter] = number
-                    elif any(cell is None or cell.strip() for cell in cells):
+            try:
+                for record in self._split(self._read_lines(), delimiter):
+                    if len(record.cells) == count and not _has_columns(record, invalid, count):
+                        fitting[delimiter] = record.line
+                    elif any(cell is None or cell.strip() for cell in record.cells):
                         break
                 else:
                     if fitting[delimiter]:
                         return delimiter
+            except DialectError:
+                invalid.append(delimiter)
         if not any(fitting.values()):
             cause = f"the line lacks the {count} cells of --columns, or has invalid quotes"
             raise self._build_dialect_error(1, cause)
@@ -205,3 +207,10 @@ class CsvRows:
             return LiteralText(text)
         readings = {f"--null '{QUOTED_EMPTY}'": text, "--null ''": LiteralText(text)}
         return AmbiguousCell(readings)
+
+
+def _has_columns(record: Record, delimiters: Sequence[str], count: int) -> bool:
+    """Return whether one of ``delimiters`` splits the text outside of quotes in ``count`` cells."""
+    cells = enumerate(record.cells)
+    bare = "".join(cell or "" for index, cell in cells if index not in record.quoted)
+    return any(bare.count(each) == count - 1 for each in delimiters)

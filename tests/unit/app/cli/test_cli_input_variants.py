@@ -217,3 +217,11 @@ def test_a_record_that_the_topic_rejects_stops_all_others(send_file, second, con
     )
     assert (code, sent) == (2, [])
     assert re.search(cause, said)
+
+
+def test_a_timestamp_that_kafka_cannot_hold_stops_all_records(send_file):
+    line = b'{"partition":0,"offset":0,"timestamp_ms":%d,"key":"a","value":1,"headers":[]}\n'
+    config = {"message.timestamp.type": "LogAppendTime"}
+    code, sent, said = send_file(line % (time.time() * 1000) + line % 2**64, config=config)
+    assert (code, sent) == (2, [])
+    assert "line 2 is after the year 9999" in said

@@ -221,6 +221,15 @@ def test_all_rows_decide_the_delimiter_of_a_file_without_a_header(read):
     assert read("a,x;y\nb,z\n", file={"columns": ["id", "v"]}) == {"a": "x;y", "b": "z"}
 
 
+@pytest.mark.parametrize("text", ['a\t"x" y,z\nb\tv,w\n', 'b\tv,w\na\t"x" y,z\n'])
+def test_invalid_quotes_do_not_change_the_delimiter_of_a_file_without_a_header(read, text):
+    file = {"columns": ["id", "v"]}
+    with pytest.raises(ConfigError, match=r"invalid quotes.*--dialect text"):
+        read(text, file=file)
+    assert read(text, file=file | {"dialect": "text"}) == {"a": '"x" y,z', "b": "v,w"}
+    assert read('"a;b",x\n"c;d",y\n', file=file) == {"a;b": "x", "c;d": "y"}
+
+
 def test_a_pipe_is_read():
     source, sink = os.pipe()
     with os.fdopen(source, "rb"):
