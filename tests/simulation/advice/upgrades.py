@@ -6,8 +6,10 @@ import asyncio
 import json
 from functools import partial
 
+import pytest
 from confluent_kafka import Consumer
 
+from onceflow.engine.upgrade.epoch_listener import ShadowEpochListener
 from onceflow.environment import env
 from onceflow.operate.upgrade import cutover, finish
 from onceflow.simulation.sinks import SimulatedDatabase
@@ -515,3 +517,54 @@ def finish_with_undelivered_rows(shop):
 @follows("its open windows differ between the versions")
 def cutover_to_times_that_move_by_half_a_window(shop):
     retimed_cutovers.cut_over("tumbling", 7200 + retimed_cutovers.SIZE_S // 2, True, shop)
+
+
+def _chained(app, *, grace):
+    """Sum payments per ten seconds and then, through a topic, per hour."""
+    parts, totals = topic(app, f"parts-{app.conf.id}"), topic(app, "totals")
+
+    async def send_part(key, cents):
+        await parts.send(key=key[0], value=cents)
+
+    async def send_total(key, cents):
+        await totals.send(key=key[0], value=cents)
+
+    tens = app.Table("tens", default=int, on_window_close=send_part).tumbling(10, grace=grace)
+    hours = app.Table("hours", default=int, on_window_close=send_total).tumbling(3600, grace=0)
+
+    @app.agent(topic(app, "payments"))
+    async def add_to_tens(stream):
+        async for card, cents in stream.items():
+            tens[card] += cents
+
+    @app.agent(parts)
+    async def add_to_hours(stream):
+        async for card, cents in stream.items():
+            hours[card] += cents
+
+
+@follows("Restart those workers with the same onceflow release")
+def chained_windows_of_workers_that_report_no_waiting_tables(shop):
+    start_ms = int(env.time()) // 3600 * 3_600_000 - 30 * 86_400_000
+    for name in ("parts-shop", "parts-shop-v2"):
+        shop.kafka.create_topic(name, 2, {"retention.ms": "-1"})
+    for at_s in (0, 70, 200):
+        shop.pay(timestamp_ms=start_ms + at_s * 1000)
+    expected = sorted(shop.expected.items())
+    shop.deploy(partial(_chained, grace=0))
+    shop.start()
+    shop.deploy(partial(_chained, grace=1000), 2, upgrade_from="shop", rebuild=["tens", "hours"])
+    build = ShadowEpochListener.build_progress_report
+    with pytest.MonkeyPatch.context() as patch:  # These are the reports of release 0.6.0.
+        patch.setattr(
+            ShadowEpochListener, "build_progress_report", lambda e: build(e)._replace(waiting=None)
+        )
+        shop.start(shop.add_machine(2))
+        shop.run(CUTOVER, 4)
+        shop.stop()
+    shop.start()
+    shop.run(CUTOVER)
+    for at_s in (4000, 6000):
+        shop.pay(timestamp_ms=start_ms + at_s * 1000)
+    shop.wait(lambda: len(shop.read("totals")) >= len(CARDS))
+    assert sorted(shop.read("totals")) == expected

@@ -29,6 +29,8 @@ from onceflow.simulation.sinks import SimulatedDatabase, SimulatedTwoPhaseSink
 from onceflow.simulation.worker import SimulatedWorker, WorkerUnavailable
 from simulation.workers.capacities import SHORT_TURNS, override_capacities
 from simulation.workers.directed_upgrades import (
+    chained_windows_and_a_command_without_rounds,
+    chained_windows_and_workers_without_rounds,
     chained_windows_close_in_the_cutover,
     cutover_while_copy_is_held_back,
     cutover_with_incomplete_lists,
@@ -668,6 +670,7 @@ SCENARIOS = {
         *(takeover_of_due_timers, timers_fall_due_after_the_report),
         *(cutover_while_copy_is_held_back, outer_join_renamed_and_rebuilt),
         *(cutover_with_incomplete_lists, chained_windows_close_in_the_cutover),
+        *(chained_windows_and_a_command_without_rounds, chained_windows_and_workers_without_rounds),
         *(rebuild_past_a_failed_call, abort_under_backpressure, turn_of_a_blocked_partition),
         *(takeover_cancelled_while_reading_the_role, slow_reader_next_to_a_failing_record),
     )

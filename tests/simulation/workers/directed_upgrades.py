@@ -4,15 +4,21 @@ from __future__ import annotations
 
 import asyncio
 import json
+from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from typing import Any
 
+import pytest
 from confluent_kafka import Producer
 
 import onceflow
+from onceflow.engine.clients.upgrade_role_writer import write_roles
 from onceflow.engine.runtime.runtime import get_runtime
+from onceflow.engine.upgrade.epoch_listener import ShadowEpochListener
+from onceflow.errors import OnceflowError
 from onceflow.ids import Partition
+from onceflow.operate.upgrade import cutover
 from onceflow.operate.upgrade.cutover import CutoverOptions, cut_over, roll_back
 from onceflow.simulation.kafka import CommittedTransaction, Fate
 from onceflow.simulation.scheduler import START_WALL_S
@@ -365,6 +371,44 @@ def _rolling_up_app(version: int) -> Any:
 
 def chained_windows_close_in_the_cutover(simulation: Simulation) -> None:
     """The results of the windows that a ready standby closes are not late for its next windows."""
+    _cut_over_chained_windows(simulation, lambda: None)
+
+
+def chained_windows_and_a_command_without_rounds(simulation: Simulation) -> None:
+    """As in release 0.6.0, the roles name no unsettled tables. The standby never gets ready."""
+
+    def write_plain_roles(*arguments: Any) -> None:
+        write_roles(*arguments[:4])
+
+    patch = cutover, "write_roles", write_plain_roles
+    _cut_over_chained_windows(simulation, partial(_expect_refusal, simulation, patch, "cancelled"))
+
+
+def chained_windows_and_workers_without_rounds(simulation: Simulation) -> None:
+    """As in release 0.6.0, the reports name no waiting tables. The command refuses."""
+    build = ShadowEpochListener.build_progress_report
+
+    def build_plain_report(listener: ShadowEpochListener) -> Any:
+        return build(listener)._replace(waiting=None)
+
+    patch = ShadowEpochListener, "build_progress_report", build_plain_report
+    phrase = "windows of tens, and its workers cannot hold minutes open"
+    _cut_over_chained_windows(simulation, partial(_expect_refusal, simulation, patch, phrase))
+
+
+def _expect_refusal(simulation: Simulation, patch: tuple[Any, str, Any], phrase: str) -> None:
+    with pytest.MonkeyPatch.context() as patcher:
+        patcher.setattr(*patch)
+        try:
+            _switch(simulation, cut_over, _rolling_up_app)
+        except OnceflowError as error:
+            if phrase not in str(error):
+                raise
+        else:
+            simulation.report_problem("cutover not refused", phrase)
+
+
+def _cut_over_chained_windows(simulation: Simulation, try_first: Callable[[], None]) -> None:
     kafka = simulation.kafka
     start_s = int(START_WALL_S - HISTORICAL_AGE_S) // 3600 * 3600 - 3 * 3600
     for topic in ("a", "tens-1", "tens-2", "minutes-1", "minutes-2", "out"):
@@ -379,6 +423,7 @@ def chained_windows_close_in_the_cutover(simulation: Simulation) -> None:
     simulation.add_worker(partial(_rolling_up_app, 1)).start()
     simulation.sleep(5)
     simulation.add_worker(partial(_rolling_up_app, 2)).start()
+    try_first()
     _switch(simulation, cut_over, _rolling_up_app)
     for at_s in (4000, 6000, 8000):
         append(0, at_s, b"later")

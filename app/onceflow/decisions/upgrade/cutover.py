@@ -60,12 +60,13 @@ class UpgradeRole(NamedTuple):
             version.
         number: A counter that increases whenever either version changes its role.
         unsettled: In the stage READY, the tables whose results may not all be processed yet.
+            None if the command takes no further round, so that none is known to have settled.
     """
 
     stage: UpgradeStage = UpgradeStage.ACTIVE
     other: str = ""
     number: int = 0
-    unsettled: tuple[str, ...] = ()
+    unsettled: tuple[str, ...] | None = None
 
 
 STANDALONE_ROLE: Final = UpgradeRole()
@@ -146,6 +147,23 @@ class WindowClosingProgress(NamedTuple):
         # A window of the other version that ends after `end_ms` stays open, and is closed later as
         # a whole.
         return None if end_ms is None else end_ms + windows.lag_ms
+
+    def is_behind(self, other: WindowClosingProgress) -> bool:
+        """Return whether more windows could close before the limit that ``other`` sets."""
+        for number in range(self.partitions):
+            limit_ms = other.watermark_limit_ms(number, self.partitions, self.windows)
+            if limit_ms is not None and (
+                number not in self.clocks_ms or self._get_next_close_ms(number) <= limit_ms
+            ):
+                return True
+        return False
+
+    def _get_next_close_ms(self, number: int) -> int:
+        """Return the lowest watermark at which another window of a partition can close."""
+        if number in self.grid_ends_ms:
+            return self.grid_ends_ms[number][1] + self.windows.lag_ms
+        end_ms = self.get_last_closed_end_ms(number) + (self.windows.step_ms or 1)
+        return end_ms + self.windows.lag_ms
 
 
 def _merge_latest(one: Mapping[int, Any], other: Mapping[int, Any]) -> dict[int, Any]:

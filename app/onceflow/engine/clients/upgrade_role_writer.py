@@ -63,7 +63,7 @@ def write_roles(
     roles: Mapping[str, UpgradeRole],
     stages: Mapping[str, UpgradeStage],
     metadata: Mapping[str, Iterable[MetadataRecord]] | None = None,
-    unsettled: tuple[str, ...] = (),
+    unsettled: tuple[str, ...] | None = None,
 ) -> None:
     """Change the roles of both versions of a blue/green upgrade in one transaction.
 

@@ -195,6 +195,13 @@ class UpgradeState:
             or self.latest_role is not self.role
         )
 
+    @property
+    def unsettled(self) -> Collection[str]:
+        """In the role READY, the tables whose results may not all be processed yet."""
+        if self.role.stage is not UpgradeStage.READY:
+            return ()
+        return self.plan.computed if self.role.unsettled is None else self.role.unsettled
+
     def adopt_latest_role(self) -> None:
         """Switch this worker to the upgrade role that was most recently read from Kafka.
 
@@ -325,7 +332,7 @@ class UpgradeState:
         if table not in self.closed or self.plan.is_retimed(table):
             return watermark_ms
         limit_ms = self.closed[table].watermark_limit_ms(*place, windows)
-        if stage is UpgradeStage.READY and not any(e in senders for e in self.role.unsettled):
+        if stage is UpgradeStage.READY and not any(e in senders for e in self.unsettled):
             return max_ignoring_none(limit_ms)  # No on-time record can still arrive.
         return None if watermark_ms is None or limit_ms is None else min(watermark_ms, limit_ms)
 

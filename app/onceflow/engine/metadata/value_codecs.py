@@ -68,15 +68,13 @@ def _decode_progress(stored: list[Any]) -> WindowClosingProgress:
 def _encode_report(report: WorkerUpgradeReport) -> OffsetBackupRecord:
     closed = {table: _encode_progress(each) for table, each in report.closed.items()}
     text = orjson.dumps([report.is_done, report.between, closed]).decode()
-    return _pack(report.incarnation, report.number, text, report.waiting or None)
+    return _pack(report.incarnation, report.number, text, report.waiting)
 
 
 def _decode_report(at: OffsetBackupRecord) -> WorkerUpgradeReport:
     is_done, between, tables = orjson.loads(at.metadata)
     closed = {name: _decode_progress(each) for name, each in tables.items()}
-    return WorkerUpgradeReport(
-        at.topic_id, at.offset, is_done, tuple(between), closed, at.tables or ()
-    )
+    return WorkerUpgradeReport(at.topic_id, at.offset, is_done, tuple(between), closed, at.tables)
 
 
 def _encode_dead_letters(failures: list[DeadLetterLocation]) -> OffsetBackupRecord:
@@ -108,8 +106,8 @@ KEY_FORMAT = ValueCodec[KeyFormatRecord](
     lambda at: KeyFormatRecord(at.topic_id == "quoted", bool(at.offset)),
 )
 ROLE = ValueCodec[UpgradeRole](
-    lambda role: _pack(role.other, role.number, role.stage, role.unsettled or None),
-    lambda at: UpgradeRole(UpgradeStage(at.metadata), at.topic_id, at.offset, at.tables or ()),
+    lambda role: _pack(role.other, role.number, role.stage, role.unsettled),
+    lambda at: UpgradeRole(UpgradeStage(at.metadata), at.topic_id, at.offset, at.tables),
 )
 VERSION_INFO = ValueCodec[AppVersionInfo](
     lambda info: _pack(info.after, 0, orjson.dumps([sorted(info.sends), info.renamed]).decode()),

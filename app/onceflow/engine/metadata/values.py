@@ -150,6 +150,7 @@ class WorkerUpgradeReport(NamedTuple):
         between: The topics through which the application sends records only to itself.
         closed: Maps each table to how far its windows are closed.
         waiting: The tables that stay behind the other version because of `UpgradeRole.unsettled`.
+            None if the worker disregards that field.
     """
 
     incarnation: str
@@ -157,7 +158,7 @@ class WorkerUpgradeReport(NamedTuple):
     is_done: bool
     between: tuple[str, ...] = ()
     closed: Mapping[str, WindowClosingProgress] = {}
-    waiting: tuple[str, ...] = ()
+    waiting: tuple[str, ...] | None = None
 
 
 class AppVersionInfo(NamedTuple):

@@ -228,7 +228,17 @@ class ShadowEpochListener(EpochListener):
             found.append("the delivery of output to topics and sinks")
         if self.copier.is_clearing():
             found.append("the start of copying the carried tables")
+        if upgrade.role.unsettled is None and (waiting := self._list_waiting_tables()):
+            found.append(
+                "a command of the same onceflow release as this worker, which closes the windows "
+                f"of {', '.join(waiting)} after those that feed them"
+            )
         return found
+
+    def _list_waiting_tables(self) -> tuple[str, ...]:
+        watermarks = self.tasks.watermarks
+        tasks = watermarks.tasks_with_watermarks()
+        return tuple(sorted({e for each in tasks for e in iter_waiting_tables(watermarks, each)}))
 
     def _has_output(self) -> bool:
         return self.sender.has_effects or self.participants.rows.has_rows()
@@ -239,15 +249,14 @@ class ShadowEpochListener(EpochListener):
 
     def build_progress_report(self) -> WorkerUpgradeReport:
         """Build the report that shows this worker's progress in a blue/green upgrade."""
-        upgrade, watermarks = self._upgrade, self.tasks.watermarks
-        closed = watermarks.get_window_closing_progress()
-        tasks = watermarks.tasks_with_watermarks()
-        waiting = sorted({name for each in tasks for name in iter_waiting_tables(watermarks, each)})
+        upgrade = self._upgrade
+        closed = self.tasks.watermarks.get_window_closing_progress()
+        waiting = self._list_waiting_tables()
         between = sorted(self.context.topology.repartition_topics | upgrade.intermediate_topics)
         upgrade.waiting_for = self.list_cutover_blockers()
         number, is_done = upgrade.role.number, not upgrade.waiting_for
         return WorkerUpgradeReport(
-            self.context.incarnation, number, is_done, tuple(between), closed, tuple(waiting)
+            self.context.incarnation, number, is_done, tuple(between), closed, waiting
         )
 
     def has_uncopied_changelog_records(self) -> bool:

@@ -118,7 +118,7 @@ def derive_table_watermark_ms(
 def iter_waiting_tables(view: StageView, task: Task) -> Iterator[str]:
     """Yield the tables that stay behind the active version until their senders have settled."""
     upgrade, watermarks = view.context.upgrade, task.pending or task.watermarks
-    for table, _ in view.event_time_tables(task) if upgrade.role.unsettled else ():
+    for table, _ in view.event_time_tables(task) if upgrade.unsettled else ():
         at_ms = view.compute_table_watermark_ms(table, task, watermarks)
         place = task.id.number, table.partition_count
         if at_ms != upgrade.cap_watermark_ms(table.name, place, get_window_timing(table), at_ms):

@@ -39,6 +39,7 @@ from onceflow.errors import OnceflowError, OutcomeUnknown, TransactionAborted, U
 from onceflow.ids import Partition
 from onceflow.kafka.committed_offsets import OffsetReadConsistency, OffsetsPending
 from onceflow.limits import CUTOVER_S_MAX
+from onceflow.operate.upgrade.chained_windows import iter_unordered_chains
 from onceflow.operate.upgrade.cutover_readiness import (
     BacklogRange,
     CutoverBacklogReader,
@@ -360,7 +361,7 @@ class CutoverExecutor:
         active: UpgradeStage,
         standby: UpgradeStage,
         metadata: Mapping[str, Iterable[MetadataRecord]] | None = None,
-        unsettled: tuple[str, ...] = (),
+        unsettled: tuple[str, ...] | None = None,
     ) -> None:
         """Write the next upgrade stage of the active version and of the standby to Kafka.
 
@@ -390,7 +391,9 @@ class CutoverExecutor:
         return await self._risk_checker.find_risks(progress, is_paused=is_paused)
 
     async def _check_risks(self, progress: Progress, *, is_paused: bool = False) -> None:
-        risks = await self._find_risks(progress, is_paused=is_paused)
+        self._check_harms(progress, await self._find_risks(progress, is_paused=is_paused))
+
+    def _check_harms(self, progress: Progress, risks: CutoverRisks) -> None:
         check_no_blockers(progress.active.name, risks.blockers, self._options.accept)
         lines = [f"Warning: {each}" for each in risks.warnings]
         for line in [*lines, *list_accepted_harms(risks.blockers, self._options.accept)]:
@@ -495,6 +498,8 @@ class CutoverExecutor:
             await self._assign_roles(UpgradeStage.ACTIVE, UpgradeStage.SHADOW)
             self._report("Output was resumed, because a window boundary was missed. Trying again.")
             return False
+        chains = iter_unordered_chains(self._versions.runtime, progress.active, progress.standby)
+        self._check_harms(progress, CutoverRisks([*chains], [], []))
         progress = await self._close_standby_windows(progress.standby.plan or ShadowPlan())
         await self._check_risks(progress, is_paused=True)
         await self._assign_roles(
@@ -512,7 +517,7 @@ class CutoverExecutor:
             reports = [
                 e for e in progress.standby.reports.values() if e.number == self._role_number
             ]
-            if not (waiting := {name for each in reports for name in each.waiting}):
+            if not (waiting := {name for each in reports for name in each.waiting or ()}):
                 return progress
             # If only waiting tables are left, they wait for each other, and must close together.
             unsettled = set[str]() if unsettled <= waiting else unsettled & waiting

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from random import Random
 
+import pytest
+
 from onceflow.decisions.upgrade.cutover import (
     WindowClosingProgress,
     Windows,
@@ -75,3 +77,12 @@ def test_with_different_partition_counts_the_slowest_partition_decides():
         0: 400,
         1: 720,
     }
+
+
+@pytest.mark.parametrize(
+    ("clocks_ms", "is_behind"),
+    [({0: 65, 1: 65}, False), ({0: 65, 1: 64}, True), ({0: 65}, True)],
+)
+def test_a_standby_is_behind_only_if_another_window_could_close(clocks_ms, is_behind):
+    active = WindowClosingProgress(Windows(0, 10), 2, {0: 69, 1: 69})
+    assert WindowClosingProgress(Windows(5, 10), 2, clocks_ms).is_behind(active) == is_behind
