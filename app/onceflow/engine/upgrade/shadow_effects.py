@@ -10,18 +10,20 @@ from __future__ import annotations
 import ast
 import builtins
 import inspect
-import textwrap
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any, Final, NamedTuple
 
 from onceflow.engine.topology.agent_inspection import get_function_scope, unwrap_table
 from onceflow.engine.topology.code_hints import CodeSearch, find_names
 from onceflow.engine.upgrade.nested_functions import NestedFunctions, find_variables
+from onceflow.engine.upgrade.plain_objects import (
+    CHANGING_BUILTINS,
+    PlainObjects,
+    iter_assignments,
+    parse_function,
+)
 
 _PURE_FUNCTIONS: Final = frozenset({"abs", "float", "int", "len", "max", "min", "round", "str"})
-
-_CHANGING_BUILTINS: Final = frozenset({"delattr", "filter", "map", "next", "setattr"})
-"""The built-in callables that may change an argument, or call it."""
 
 _BRANCHES: Final = (
     *(ast.IfExp, ast.BoolOp, ast.Compare, ast.Lambda),
@@ -36,11 +38,7 @@ def may_depend_on(agent: Any, table: str, carried: Collection[str], *, is_sender
     ``is_sender`` means that the agent's output feeds a computed table, and so is not discarded.
     """
     function = getattr(agent.fun, "__func__", agent.fun)
-    if not inspect.isfunction(function) or inspect.unwrap(function) is not function:
-        return True
-    try:
-        tree = ast.parse(textwrap.dedent(inspect.getsource(function)))
-    except OSError, SyntaxError, TypeError:
+    if (tree := parse_function(function)) is None:
         return True
     scope = {**vars(builtins), **get_function_scope(function)}
     own, outer, shared = find_variables(function.__code__)
@@ -63,8 +61,12 @@ def may_depend_on(agent: Any, table: str, carried: Collection[str], *, is_sender
     local |= _rename_reused_variables(tree, local - shared)
     entries = _find_entry_variables(tree, names).intersection(local)
     makers = {n for n, e in values.items() if inspect.isclass(e) or e is vars(builtins).get(n)}
+    makers -= CHANGING_BUILTINS | reached.keys() | own
     kept = _find_aliases(tree, nested, reached.keys() | nested.find_changing_names(_PURE_FUNCTIONS))
-    calls = _CallEffects(kept, makers - _CHANGING_BUILTINS - reached.keys() - own)
+    # A nested function that is not kept only computes a value.
+    makers |= {each.name for each in nested.definitions} - kept - outer
+    objects = PlainObjects(tree, {name: values[name] for name in values.keys() - own})
+    calls = _CallEffects(kept, makers, objects)
     flow = _NameFlow(names, local, entries, calls, is_sender=is_sender)
     # The caller may keep an argument that a nested function changes.
     exposed = nested.find_parameters().union(*map(_find_names, nested.opaque))
@@ -86,21 +88,7 @@ def _map_reached_objects(agent: Any, values: Mapping[str, Any]) -> dict[str, lis
 def _find_aliases(tree: ast.AST, nested: NestedFunctions, names: Collection[str]) -> set[str]:
     """Return ``names``, and the variables that are assigned from any of the result."""
     assignments = [(bound, _find_names(source)) for bound, source in nested.iter_bindings()]
-    for node in ast.walk(tree):
-        match node:
-            case ast.Assign(targets, value):
-                stored = set[str]().union(*map(_find_stored_names, targets))
-                assignments.append((stored, _find_names(value)))
-            case (
-                ast.AnnAssign(target, value=ast.expr() as value)
-                | ast.NamedExpr(target, value)
-                | ast.For(target, value)
-                | ast.comprehension(target, value)
-                | ast.withitem(value, ast.expr() as target)
-            ):
-                assignments.append((_find_stored_names(target), _find_names(value)))
-            case _:
-                pass
+    assignments += [(_find_stored_names(t), _find_names(v)) for t, v in iter_assignments(tree)]
     found = {*names}
     while added := {e for stored, used in assignments if used & found for e in stored} - found:
         found |= added
@@ -203,11 +191,12 @@ class _CallEffects(NamedTuple):
 
     Fields:
         kept: The variables that may lead to a topic, or to a table that is not carried.
-        makers: The classes and built-in functions that change none of their arguments.
+        makers: The classes, and the built-in and nested functions, that change no argument.
     """
 
     kept: Collection[str]
     makers: Collection[str]
+    objects: PlainObjects
 
     def changes_kept(self, node: ast.AST) -> bool:
         """Return whether a node itself may change something that shadow mode keeps."""
@@ -219,6 +208,12 @@ class _CallEffects(NamedTuple):
                 return any(_get_source_name(each) in self.kept for each in operands)
             case _:
                 return isinstance(node, ast.NamedExpr)
+
+    def find_changed_names(self, call: ast.Call) -> set[str]:
+        """Return the variables whose plain objects a call may change."""
+        if isinstance(call.func, ast.Name) and call.func.id in self.makers:
+            return set()
+        return self.objects.find_changed_names(call)
 
 
 class _NameFlow:
@@ -259,6 +254,7 @@ class _NameFlow:
                 value
             ):
                 self._sources.setdefault(name, set()).update(_find_names(value))
+                self._visit_discarded(value, set())
             case ast.Name(name):
                 self._effective.add(name)
             case _:
@@ -275,15 +271,14 @@ class _NameFlow:
                 conditions = conditions | _find_names(node)
             case ast.Expr(ast.Await(ast.Call() as send)):
                 children = [*ast.iter_child_nodes(send)]
-            case ast.Call(function) if self._is_carried(function):
+            case ast.Call(ast.Attribute(ast.Name(name))) if name in self._carried:
                 pass
-            case _ if self._calls.changes_kept(node):
+            case _ if self._calls.changes_kept(node) and not self._is_carried_call(node):
                 self._effective |= conditions | _find_names(node)
-            case ast.Call(ast.Attribute(receiver)) if name := _get_source_name(receiver):
+            case ast.Call():
                 # The call may change a plain object, from which a computed table is written later.
-                used = set[str]().union(*map(_find_names, [*node.args, *node.keywords]))
-                if used:
-                    self._sources.setdefault(name, set()).update(conditions | used)
+                for name in self._calls.find_changed_names(node):
+                    self._sources.setdefault(name, set()).update(conditions | _find_names(node))
             case _:
                 pass
         for child in children:
@@ -323,6 +318,9 @@ class _NameFlow:
     def _is_carried(self, node: ast.expr) -> bool:
         """Return whether an expression is a carried table, or an entry or member of one."""
         return _get_root_name(node) in self._carried
+
+    def _is_carried_call(self, node: ast.AST) -> bool:
+        return isinstance(node, ast.Call) and self._is_carried(node.func)
 
     def _is_pure(self, node: ast.expr) -> bool:
         return not any(map(self._has_effect, ast.walk(node)))

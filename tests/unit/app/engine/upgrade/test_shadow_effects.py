@@ -1,7 +1,9 @@
 """A carried table matters only if its entries can reach something that shadow mode keeps."""
 
 import asyncio
+import heapq
 import json
+import math
 from typing import NamedTuple
 
 import pytest
@@ -286,6 +288,79 @@ async def hands_out_a_function(stream):
         computed[key] += 1
 
 
+async def pops_through_an_alias(stream):
+    async for key, amounts in stream.items():
+        rest = amounts
+        carried[key] = rest.pop(carried[key])
+        computed[key] = amounts
+
+
+async def pops_through_an_alias_of_a_part(stream):
+    async for key, order in stream.items():
+        parts = {"lines": order.lines}
+        lines = parts["lines"] or []
+        yield lines.pop(carried[key])
+        computed[key] = order
+
+
+async def pops_without_an_argument(stream):
+    async for key, amounts in stream.items():
+        if carried[key]:
+            yield amounts.pop()
+        computed[key] = amounts
+
+
+async def pushes_with_a_library(stream):
+    async for key, amounts in stream.items():
+        yield heapq.heappushpop(amounts, carried[key])
+        computed[key] = amounts
+
+
+def reduce_lines(order, cents):
+    for line in order.lines:
+        line.cents -= cents
+
+
+def discount(order, cents):
+    reduce_lines(order, cents)
+    return order
+
+
+async def discounts_in_a_function(stream):
+    async for key, order in stream.items():
+        await out.send(value=discount(order, carried[key]))
+        computed[key] += order.cents
+
+
+async def discounts_in_a_method_of_an_entry(stream):
+    async for key, order in stream.items():
+        rest = carried[key].discount(order)
+        yield rest
+        computed[key] += order.cents
+
+
+class Formatter:
+    def render(self, order, total):
+        fields = {"id": order.id.upper(), "lines": len(order.lines)}
+        fields["total"] = math.floor(total)
+        return json.dumps(fields)
+
+
+formatter = Formatter()
+
+
+async def only_reads_plain_objects(stream):
+    async for key, text in stream.items():
+        order = json.loads(text)
+        total = carried.get(key, 0) + order.cents
+        if total > 100:
+            await out.send(key=key.lower(), value=order.asdict())
+            yield json.dumps([order, total])
+        yield formatter.render(order, total)
+        yield total.scaleb(-2)
+        computed[key] += order.cents
+
+
 @pytest.fixture
 def agents(monkeypatch):
     app = onceflow.App("shop", broker="onceflow://127.0.0.1:1")
@@ -302,7 +377,9 @@ def agents(monkeypatch):
     functions += [reports_in_tasks, returns_an_entry, yields_an_entry, passes_an_entry]
     functions += [passes_a_kept_table, passes_a_list_that_is_stored, assigns_a_shared_variable]
     functions += [reads_a_shared_variable, assigns_a_global_of_a_local_name, hides_the_table]
-    functions += [hands_out_a_function]
+    functions += [hands_out_a_function, pops_through_an_alias, pops_through_an_alias_of_a_part]
+    functions += [pops_without_an_argument, pushes_with_a_library, discounts_in_a_function]
+    functions += [discounts_in_a_method_of_an_entry, only_reads_plain_objects]
     return {e.__name__: app.agent(app.topic("in"), name=e.__name__)(e) for e in functions}
 
 
@@ -311,7 +388,8 @@ def agents(monkeypatch):
     [
         (
             False,
-            {"reports", "reports_in_tasks", "builds_values", "writes_back", "reuses_a_variable"},
+            {"reports", "reports_in_tasks", "builds_values", "writes_back", "reuses_a_variable"}
+            | {"only_reads_plain_objects"},
         ),
         (True, {"writes_back", "reuses_a_variable"}),
     ],
