@@ -82,10 +82,12 @@ class CsvRows:
         fitting = dict.fromkeys(reversed(_DELIMITERS), 0)  # Commas also occur in numbers.
         invalid: list[str] = []
         for delimiter in fitting:
+            rivals = invalid  # If one fits all rows, it is the delimiter, and a quote is wrong.
             try:
                 for record in self._split(self._read_lines(), delimiter):
-                    if len(record.cells) == count and not _has_columns(record, invalid, count):
-                        fitting[delimiter] = record.line
+                    if len(record.cells) == count:
+                        rivals = _select_delimiters(record, rivals, count)
+                        fitting[delimiter] = 0 if rivals else record.line
                     elif any(cell is None or cell.strip() for cell in record.cells):
                         break
                 else:
@@ -209,8 +211,8 @@ class CsvRows:
         return AmbiguousCell(readings)
 
 
-def _has_columns(record: Record, delimiters: Sequence[str], count: int) -> bool:
-    """Return whether one of ``delimiters`` splits the text outside of quotes in ``count`` cells."""
-    cells = enumerate(record.cells)
-    bare = "".join(cell or "" for index, cell in cells if index not in record.quoted)
-    return any(bare.count(each) == count - 1 for each in delimiters)
+def _select_delimiters(record: Record, delimiters: Sequence[str], count: int) -> list[str]:
+    """Return the ``delimiters`` that split the text outside of quotes into ``count`` cells."""
+    quoted = {*record.quoted}
+    bare = "".join(cell or "" for index, cell in enumerate(record.cells) if index not in quoted)
+    return [each for each in delimiters if bare.count(each) == count - 1]

@@ -228,6 +228,7 @@ def test_invalid_quotes_do_not_change_the_delimiter_of_a_file_without_a_header(r
         read(text, file=file)
     assert read(text, file=file | {"dialect": "text"}) == {"a": '"x" y,z', "b": "v,w"}
     assert read('"a;b",x\n"c;d",y\n', file=file) == {"a;b": "x", "c;d": "y"}
+    assert read('"a",x;y\n"b",z\n', file=file) == {"a": "x;y", "b": "z"}
 
 
 def test_a_pipe_is_read():

@@ -64,6 +64,11 @@ def test_numbers_that_happen_to_be_in_the_file_do_not_hide_lost_zeros(known):
     assert compare(known, map(str, range(100)), amounts, accounts).respelled[b"007"] == b"7"
 
 
+def test_a_respelled_record_key_counts_even_if_another_one_and_many_amounts_match():
+    found = compare(["007", "55"], map(str, range(100)), [10, 20, 30])
+    assert found.respelled == {b"007": b"7"}
+
+
 def test_a_padded_field_does_not_count_against_record_keys_that_are_in_the_file():
     months, amounts = ["01", "02"], [10, 20, 30]
     assert not compare(["7", "8"], map(str, range(100)), amounts, months).respelled
